@@ -22,11 +22,16 @@ from broker.common.units import DAY_S, HOUR_S, UnixSeconds
 from broker.server.cluster.backup import fresh_copy
 from broker.server.cluster.failover.takeover import run_periodic_failover_tasks
 from broker.server.engine.core.batch import Batch
-from broker.wire import copy_transfer as wire
-from broker.wire.backup_copies import BackupCopiesView, CopyOffer, CopyReport, SetBackupCopies
-from broker.wire.facts import SSHUserCertified
+from broker.wire.cluster import copy_transfer as wire
+from broker.wire.cluster.backup_copies import (
+    BackupCopiesView,
+    CopyOffer,
+    CopyReport,
+    SetBackupCopies,
+)
+from broker.wire.hosts.roster import HeartbeatAnswer
 from broker.wire.ids import Service
-from broker.wire.roster import HeartbeatAnswer
+from broker.wire.journal.facts import SSHUserCertified
 from tests.support.mesh import backup_helpers, guest_helpers
 from tests.support.mesh.heartbeats import make_heartbeat_request
 from tests.support.mesh.in_process_broker import InProcessBroker

@@ -16,9 +16,9 @@ from broker.common.settings.loading import load_settings
 from broker.common.units import UnixSeconds
 from broker.server.periodic import PeriodicTasks
 from broker.wire.base import ErrorReply
+from broker.wire.hosts.renewal import RenewCallerCertificate
+from broker.wire.hosts.roster import AuthenticatedPeer
 from broker.wire.ids import Service
-from broker.wire.renewal import RenewCallerCertificate
-from broker.wire.roster import AuthenticatedPeer
 from tests.support.mesh.in_process_broker import InProcessBroker
 
 MEMBERS = 640

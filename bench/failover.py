@@ -15,7 +15,8 @@ from bench.loopback_nodes import (
 )
 from bench.report import BenchmarkResult, summarize_samples
 from bench.standalone_broker import RawBrokerClient, make_csr
-from broker.wire.enrollment import (
+from broker.wire.cluster.failover import ListStandbys, StandbyListView
+from broker.wire.hosts.enrollment import (
     CreateInvite,
     EnrollmentView,
     InviteView,
@@ -23,7 +24,6 @@ from broker.wire.enrollment import (
     JoinMeshRequest,
     SetTOTPEnrollmentOpen,
 )
-from broker.wire.failover import ListStandbys, StandbyListView
 from broker.wire.ids import Service
 
 CHANGES = 20

@@ -9,12 +9,12 @@ from pathlib import Path
 from bench.report import BenchmarkResult, summarize_samples
 from broker.common.settings.sections import BrokerSettings
 from broker.common.units import UnixSeconds
+from broker.server.ledger.journal.trimming import archive_old_rows
 from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.sqlite.archive import SQLiteJournalArchive
 from broker.server.ledger.sqlite.file import read_snapshot
-from broker.server.ledger.trimming import archive_old_rows
 from broker.server.rules.pki.csr import parse_csr
-from broker.wire import facts
+from broker.wire.journal import facts
 from tests.support.ledger.fact_builders import (
     DAY_S,
     NOW,

@@ -22,7 +22,7 @@ from bench.standalone_broker import RawBrokerClient
 from broker.common.runtime.paths import Paths, resolve_node_paths
 from broker.common.settings.loading import load_settings
 from broker.server.cluster.backup import copy_store
-from broker.wire.failover import StepDown, StepDownAnswer
+from broker.wire.cluster.failover import StepDown, StepDownAnswer
 from broker.wire.ids import Service
 from broker.wire.messages import AnyReply
 from broker.wire.node import GetNode, Membership, NodeView

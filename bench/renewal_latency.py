@@ -14,7 +14,7 @@ from bench.standalone_broker import RawBrokerClient
 from broker.client import Subscription
 from broker.wire.base import Ack
 from broker.wire.events import CertificateChanged
-from broker.wire.renewal import ForceRenewal
+from broker.wire.hosts.renewal import ForceRenewal
 
 RENEWALS = 12
 """Renewals per member. A member with more than 16 valid certificates is throttled."""

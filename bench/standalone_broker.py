@@ -27,11 +27,11 @@ from broker.common.units import UnixSeconds
 from broker.server.ledger.ledger import Ledger
 from broker.wire.base import Request
 from broker.wire.codec import WIRE_VERSION, decode_reply_envelope, encode
-from broker.wire.facts import CertificateIssued, MemberJoined
 from broker.wire.ids import Service
-from broker.wire.liveness import RegisterWorker
+from broker.wire.journal.facts import CertificateIssued, MemberJoined
 from broker.wire.messages import AnyReply, RequestEnvelope
 from broker.wire.node import NodeEndpoint
+from broker.wire.processes.liveness import RegisterWorker
 from tests.support.mesh.mesh_params import create_mesh_params
 
 SETTINGS = """

@@ -7,7 +7,7 @@ from bench import ledger_growth
 from bench.ledger_growth import HOSTS, YEAR_S
 from broker.common.clock import wall_clock_s
 from broker.common.units import DAY_S
-from broker.wire.facts import AnyFact, BackupCreated
+from broker.wire.journal.facts import AnyFact, BackupCreated
 from tests.support.ledger.fact_builders import certificate_issued, member_joined
 from tests.support.mesh import guest_helpers
 from tests.support.mesh.in_process_mesh import FakeClock, InProcessMesh

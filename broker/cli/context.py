@@ -123,7 +123,7 @@ class CLIContext:
         """
         from broker.cli.settings_backup import load_valid_part_of_settings  # noqa: PLC0415 (help needs no msgspec)
         from broker.common.runtime.paths import resolve_node_paths  # noqa: PLC0415 (help needs no msgspec)
-        from broker.wire.problems import ProblemCode  # noqa: PLC0415 (help needs no msgspec)
+        from broker.wire.monitoring.problems import ProblemCode  # noqa: PLC0415 (help needs no msgspec)
 
         settings = load_valid_part_of_settings(self.settings_file)
         if not resolve_node_paths(self.settings_file, settings).membership.exists():

@@ -244,7 +244,7 @@ class CommandWithGlobalOptions(click.Command):
         cli.run_timer_member = _run_timer_member
         cli.tolerates_invalid_settings = get_command_words(ctx) in TOLERATE_INVALID_SETTINGS
         for option, text in _iter_overridden_options(ctx, cli):
-            from broker.wire.problems import ProblemCode  # noqa: PLC0415 (would slow down --help)
+            from broker.wire.monitoring.problems import ProblemCode  # noqa: PLC0415 (would slow down --help)
 
             cli.screen.warn(ProblemCode.OPTION_REPEATED, text, option)
         try:

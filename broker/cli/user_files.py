@@ -102,7 +102,7 @@ def copy_if_unreadable_by_node_user(path: Path) -> Iterator[Path]:
 
 def _require_backup_header(file: BinaryIO, path: Path) -> None:
     """Backups have no size limit, so a disk image named by mistake could fill /tmp."""
-    from broker.wire.backup import FILE_MAGIC  # noqa: PLC0415 (rarely needed)
+    from broker.wire.cluster.backup import FILE_MAGIC  # noqa: PLC0415 (rarely needed)
 
     if not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
         raise StorageError(f"cannot read {path}: it is not a regular file")

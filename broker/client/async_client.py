@@ -23,8 +23,8 @@ from broker.common.runtime.paths import Paths
 from broker.common.units import Millis, UnixSeconds
 from broker.wire.base import Reply, Request
 from broker.wire.ids import Service
-from broker.wire.liveness import Goodbye, WorkerHeartbeat, WorkerRegistered
 from broker.wire.messages import ReplyEnvelope
+from broker.wire.processes.liveness import Goodbye, WorkerHeartbeat, WorkerRegistered
 
 RESEND_CHECK_MS = 500
 """How often requests that the broker has been sent are checked for a due resend."""

@@ -23,9 +23,14 @@ from broker.common.units import Millis
 from broker.wire.base import ErrorReply, Request
 from broker.wire.codec import convert_error_to_reply, decode_reply_envelope, extract_request_id
 from broker.wire.ids import Service
-from broker.wire.liveness import Goodbye, WorkerHeartbeat, WorkerHeartbeatReply, WorkerRegistered
 from broker.wire.messages import ReplyEnvelope
-from broker.wire.metrics import Metric
+from broker.wire.monitoring.metrics import Metric
+from broker.wire.processes.liveness import (
+    Goodbye,
+    WorkerHeartbeat,
+    WorkerHeartbeatReply,
+    WorkerRegistered,
+)
 
 REPLY_BATCH_MAX = 1000
 """The most replies read per channel at once, so that a flood cannot block the caller."""

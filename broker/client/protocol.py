@@ -13,13 +13,18 @@ from broker.common import errors
 from broker.common.units import Millis
 from broker.wire.base import ErrorReply, Reply, Request
 from broker.wire.codec import MESSAGE_BYTES_MAX, WIRE_VERSION, encode
+from broker.wire.hosts.roster import RecordHeartbeat
 from broker.wire.ids import Service
-from broker.wire.liveness import HEARTBEATS_PER_DEADLINE, Goodbye, RegisterWorker, WorkerHeartbeat
 from broker.wire.messages import RequestEnvelope
 from broker.wire.node import GetNode
+from broker.wire.processes.liveness import (
+    HEARTBEATS_PER_DEADLINE,
+    Goodbye,
+    RegisterWorker,
+    WorkerHeartbeat,
+)
+from broker.wire.processes.watchdog import ReportProcesses
 from broker.wire.reasons import Reason
-from broker.wire.roster import RecordHeartbeat
-from broker.wire.watchdog import ReportProcesses
 
 URGENT: tuple[type[Request], ...] = (
     RegisterWorker,

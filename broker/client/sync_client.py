@@ -20,8 +20,8 @@ from broker.common.runtime.paths import Paths
 from broker.common.units import Millis
 from broker.wire.base import Request
 from broker.wire.ids import Service
-from broker.wire.liveness import Goodbye, WorkerHeartbeat, WorkerRegistered
 from broker.wire.messages import ReplyEnvelope
+from broker.wire.processes.liveness import Goodbye, WorkerHeartbeat, WorkerRegistered
 
 POLL_SLICE_MS = 50
 """The longest single wait in `ask`, which bounds the delay in noticing a disconnect or stop."""

@@ -15,17 +15,17 @@ from msgspec.structs import replace
 from broker.common.display import revocation_report
 from broker.common.errors import ConflictError, MeshError, NotFoundError
 from broker.common.text import truncate
-from broker.wire import end_access as wire
-from broker.wire.access import AccessKind
 from broker.wire.api import APIRequest, R
-from broker.wire.enforcement import Access, AccessView, ListAccess
-from broker.wire.guests import RevokeGuest
+from broker.wire.certificates.guests import RevokeGuest
 from broker.wire.hostname import is_dns_name
-from broker.wire.login import BlockPerson
-from broker.wire.problems import Problem, ProblemCode
-from broker.wire.roster import RevokeMember
-from broker.wire.ssh import NAME_PATTERN, RevokeSSHUser
-from broker.wire.tokens import RevokeToken
+from broker.wire.hosts.roster import RevokeMember
+from broker.wire.monitoring.problems import Problem, ProblemCode
+from broker.wire.people import end_access as wire
+from broker.wire.people.access import AccessKind
+from broker.wire.people.login import BlockPerson
+from broker.wire.people.ssh import NAME_PATTERN, RevokeSSHUser
+from broker.wire.people.tokens import RevokeToken
+from broker.wire.revocation.enforcement import Access, AccessView, ListAccess
 
 PROBLEM_LENGTH_MAX = 1_000
 _REMOTE_KINDS = (AccessKind.DEVICE, AccessKind.SIGN_IN)

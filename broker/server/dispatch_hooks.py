@@ -25,7 +25,7 @@ from broker.server.monitoring.status.logic.counts import (
 )
 from broker.server.subsystems import Subsystems
 from broker.wire.base import Request
-from broker.wire.facts import FailoverPromoted, MemberRevoked, StandbyReady
+from broker.wire.journal.facts import FailoverPromoted, MemberRevoked, StandbyReady
 from broker.wire.messages import AnyReply
 
 

@@ -19,12 +19,12 @@ from broker.server.engine.processes.registry import release_expired_or_dead_work
 from broker.server.ledger.ledger import Ledger
 from broker.server.subsystems import Subsystems
 from broker.wire.base import Request
-from broker.wire.enrollment import GetCACertificatesAndCRLs, GetCRLChunk
+from broker.wire.hosts.enrollment import GetCACertificatesAndCRLs, GetCRLChunk
+from broker.wire.hosts.roster import GetTrustBundle
 from broker.wire.ids import Service
-from broker.wire.liveness import Goodbye, RegisterWorker, WorkerHeartbeat
+from broker.wire.processes.liveness import Goodbye, RegisterWorker, WorkerHeartbeat
 from broker.wire.reasons import Reason
-from broker.wire.revocation_checks import GetCheckState
-from broker.wire.roster import GetTrustBundle
+from broker.wire.revocation.checks import GetCheckState
 
 RETRY_MS = 2_000
 SERVED_WORKERS = frozenset({Service.ROSTER_SYNC, Service.RENEWAL})

@@ -11,7 +11,7 @@ import msgspec
 
 from broker.common import errors
 from broker.wire.base import Body, ErrorReply
-from broker.wire.facts import AnyFact
+from broker.wire.journal.facts import AnyFact
 from broker.wire.messages import AnyEvent, ReplyEnvelope, RequestEnvelope
 
 WIRE_VERSION = 2

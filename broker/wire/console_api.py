@@ -8,11 +8,11 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
-from broker.wire.access import Person
+from broker.wire.authority.policy import Patterns
 from broker.wire.base import Body, Message, RedactedRepr, with_schema_name
 from broker.wire.ids import Count, Hex, Host, Sequence, ServedState, Term, Text, UnixSeconds
-from broker.wire.policy import Patterns
-from broker.wire.tokens import Scopes
+from broker.wire.people.access import Person
+from broker.wire.people.tokens import Scopes
 
 INVITE_TTL_S_MAX = 365 * 86_400
 

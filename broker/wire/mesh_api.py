@@ -9,14 +9,15 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from broker.wire import ids, signed_statements
-from broker.wire.backup_copies import CopyReport
+from broker.wire import ids
 from broker.wire.base import Body, RedactedRepr, with_schema_name
-from broker.wire.deployments import DeploymentExchange
+from broker.wire.certificates.deployments import DeploymentExchange
+from broker.wire.cluster import signed_statements
+from broker.wire.cluster.backup_copies import CopyReport
+from broker.wire.monitoring.reporters import ReporterStatus
 from broker.wire.node import UNREACHABLE_KEY_HOLDERS_MAX, NodeEndpoint
-from broker.wire.reporters import ReporterStatus
-from broker.wire.ssh_trust import SSHHostReport
-from broker.wire.timer import INTERVAL_S_MAX
+from broker.wire.people.ssh_trust import SSHHostReport
+from broker.wire.processes.timer import INTERVAL_S_MAX
 
 
 class JoinBody(RedactedRepr, Body, frozen=True):

@@ -4,75 +4,42 @@ from functools import reduce
 from operator import or_
 from typing import TYPE_CHECKING
 
-from broker.wire import (
-    access,
-    acme,
-    api,
-    approval,
+from broker.wire import api, base, events, node
+from broker.wire.authority import ca, key_slots, policy, recovery_kit, rollover, root_key
+from broker.wire.base import Body, Message, Reply, Request
+from broker.wire.certificates import acme, deployments, guests, inventory, service_page
+from broker.wire.cluster import (
     audit,
-    authority,
     backup,
     backup_copies,
-    base,
-    checklist,
     copy_transfer,
-    dashboard,
-    deployments,
-    end_access,
-    enforcement,
-    enrollment,
-    events,
     failover,
     failover_probes,
     forwarding,
-    guests,
-    inventory,
-    key_slots,
-    liveness,
-    login,
-    metrics,
-    node,
-    notifications,
-    ocsp,
-    policy,
     reclaim,
-    recovery_kit,
-    remote_workers,
-    renewal,
     replication,
-    reporters,
-    revocation_checks,
-    revocation_reports,
-    rollover,
-    root_key,
-    roster,
-    service_page,
-    sharing,
-    ssh,
-    tokens,
     twins,
-    watchdog,
-    work,
 )
-from broker.wire.base import Body, Message, Reply, Request
+from broker.wire.hosts import approval, enrollment, renewal, roster
 from broker.wire.ids import Count, RequestId
+from broker.wire.monitoring import checklist, metrics, notifications, reporters, sharing
+from broker.wire.people import access, dashboard, end_access, login, ssh, tokens
+from broker.wire.processes import liveness, remote_workers, watchdog, work
+from broker.wire.revocation import checks as revocation_checks
+from broker.wire.revocation import enforcement, ocsp
+from broker.wire.revocation import reports as revocation_reports
 
 _MODULES = (
-    *(acme, approval, audit, authority, backup, base, enrollment, failover, failover_probes),
-    *(guests, inventory, liveness, metrics, node, notifications, policy, remote_workers, renewal),
-    *(dashboard, deployments, enforcement, ocsp, revocation_checks, revocation_reports, sharing),
-    access,
-    backup_copies,
-    login,
-    service_page,
-    checklist,
-    end_access,
-    forwarding,
-    copy_transfer,
-    reclaim,
-    reporters,
-    recovery_kit,
-    *(replication, rollover, root_key, roster, key_slots, ssh, tokens, twins, watchdog, work),
+    *(base, node),
+    *(ca, key_slots, policy, recovery_kit, rollover, root_key),
+    *(acme, deployments, guests, inventory, service_page),
+    *(audit, backup, backup_copies, copy_transfer, failover, failover_probes),
+    *(forwarding, reclaim, replication, twins),
+    *(approval, enrollment, renewal, roster),
+    *(checklist, metrics, notifications, reporters, sharing),
+    *(access, dashboard, end_access, login, ssh, tokens),
+    *(liveness, remote_workers, watchdog, work),
+    *(enforcement, ocsp, revocation_checks, revocation_reports),
 )
 """Every module that defines requests or replies. Messages defined elsewhere cannot be decoded."""
 

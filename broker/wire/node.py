@@ -4,14 +4,14 @@ from typing import Literal
 
 from broker.wire import ids
 from broker.wire.api import APIRequest, endpoint
-from broker.wire.backup_copies import BackupCopies
+from broker.wire.authority.root_key import RootKeySharing
 from broker.wire.base import Body, Reply, Request, with_schema_name
-from broker.wire.deployments import Deployment
-from broker.wire.expiry_dates import ExpiringPart
-from broker.wire.failover import StandbyListEntry
-from broker.wire.problems import HealthProblem
-from broker.wire.root_key import RootKeySharing
-from broker.wire.watchdog import PendingProcessRestart, SupervisedProcessEntry
+from broker.wire.certificates.deployments import Deployment
+from broker.wire.certificates.expiry_dates import ExpiringPart
+from broker.wire.cluster.backup_copies import BackupCopies
+from broker.wire.cluster.failover import StandbyListEntry
+from broker.wire.monitoring.problems import HealthProblem
+from broker.wire.processes.watchdog import PendingProcessRestart, SupervisedProcessEntry
 
 UNREACHABLE_KEY_HOLDERS_MAX = 16
 """Maximum number of unreachable key holders that a member reports."""

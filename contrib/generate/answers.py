@@ -23,37 +23,23 @@ from broker.cli.commands.trust.check import TrustCheckResult
 from broker.cli.node.service_dns import DNSNote
 from broker.common.certfiles.describe import Description
 from broker.common.units import UnixSeconds
-from broker.wire import (
-    acme,
-    approval,
-    audit,
-    authority,
-    backup,
-    backup_copies,
-    console_api,
-    cross_sign_and_migrate,
-    enrollment,
-    guests,
-    inventory,
-    login,
-    node,
-    phone_link,
-    policy,
-    remote_workers,
-    reporters,
-    rollover,
-    roster,
-    ssh,
-)
-from broker.wire import failover as standby
-from broker.wire import failover_probes as failover
-from broker.wire import key_slots as slot
-from broker.wire import notifications as notice
-from broker.wire import tokens as token
-from broker.wire.access import OwnerChange, OwnersView
-from broker.wire.enforcement import Access, CheckReach, EnforcementReport
-from broker.wire.problems import Problem
-from broker.wire.reclaim import ReclaimView
+from broker.wire import console_api, node
+from broker.wire.authority import ca, cross_sign_and_migrate, policy, rollover
+from broker.wire.authority import key_slots as slot
+from broker.wire.certificates import acme, guests, inventory, phone_link
+from broker.wire.cluster import audit, backup, backup_copies
+from broker.wire.cluster import failover as standby
+from broker.wire.cluster import failover_probes as failover
+from broker.wire.cluster.reclaim import ReclaimView
+from broker.wire.hosts import approval, enrollment, roster
+from broker.wire.monitoring import notifications as notice
+from broker.wire.monitoring import reporters
+from broker.wire.monitoring.problems import Problem
+from broker.wire.people import login, ssh
+from broker.wire.people import tokens as token
+from broker.wire.people.access import OwnerChange, OwnersView
+from broker.wire.processes import remote_workers
+from broker.wire.revocation.enforcement import Access, CheckReach, EnforcementReport
 
 FILE = Path(__file__).parents[2] / "docs" / "schemas" / "answers.json"
 TIME = Annotated[str, Meta(description="RFC 3339, UTC", extra_json_schema={"format": "date-time"})]
@@ -85,7 +71,7 @@ SETTING = msgspec.defstruct("Setting", [("value", Any), ("origin", str)])
 DRY = {"dry_run": bool}
 CHANGED = {"changed": bool}
 SETTINGS_CHANGE = {"file": str, "settings": dict[str, Any], "changed": bool, "applied": bool} | DRY
-AUTHORITY: Shape = (authority.CAInfoView, {})
+AUTHORITY: Shape = (ca.CAInfoView, {})
 STEPS = {"verdict": Literal["pass", "warn", "fail"], "steps": list[console_api.DrillCheckResult]}
 TRUST = {"mesh": str, "pin": str, "stores": list[STORE]}  # type: ignore[valid-type]  # created by defstruct
 TARGET = msgspec.defstruct("Target", [("target", str), ("taken", bool), ("detail", str)])
@@ -216,17 +202,17 @@ ANSWERS: dict[str, Shape] = {
     "approval-show": (approval.ApprovalView, {}),
     "approval-approve": (approval.ApprovalView, CHANGED),
     "approval-deny": (approval.ApprovalView, CHANGED),
-    "ca-show": (authority.CAInfoView, {"host": str, "role": str, "primary": str}),
-    "ca-unlock": (authority.CAInfoView, CHANGED),
-    "ca-lock": (authority.CAInfoView, CHANGED),
+    "ca-show": (ca.CAInfoView, {"host": str, "role": str, "primary": str}),
+    "ca-unlock": (ca.CAInfoView, CHANGED),
+    "ca-lock": (ca.CAInfoView, CHANGED),
     "ca-renew": AUTHORITY,
     "ca-request": (None, {"file": str, "next": list[str]}),
-    "ca-install": (authority.CAInfoView, {}),
-    "ca-reissue": (authority.CAInfoView, {"reissued": bool} | CHANGED),
+    "ca-install": (ca.CAInfoView, {}),
+    "ca-reissue": (ca.CAInfoView, {"reissued": bool} | CHANGED),
     "ca-root-key-add-passphrase": (None, {"opens_with_passphrase": bool} | CHANGED),
     "ca-root-key-remove-passphrase": (None, {"opens_with_passphrase": bool} | CHANGED),
     "ca-share-root-key": (None, {"root_key": str, "root_key_sharing": str} | CHANGED),
-    "ca-slot-list": (None, {"state": str, "slots": list[authority.KeySlotView]}),
+    "ca-slot-list": (None, {"state": str, "slots": list[ca.KeySlotView]}),
     "ca-slot-add": (slot.KeySlotChangeReply, CHANGED),
     "ca-slot-remove": (slot.KeySlotChangeReply, CHANGED),
     "ca-policy-show": (policy.PolicyView, {}),
@@ -381,7 +367,7 @@ ANSWERS: dict[str, Shape] = {
     ),
     "leave": (None, {"host": str, "mesh": str, "told": bool, "aside": str} | CHANGED),
     "init": (
-        authority.CreateMeshResult,
+        ca.CreateMeshResult,
         dict.fromkeys(
             ("enrollment_open", "approval", "operator_required", "unattended"),
             make_optional_field_type(bool),

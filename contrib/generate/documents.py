@@ -19,10 +19,10 @@ from broker.common.units import Millis
 from broker.server.handlers import HANDLERS
 from broker.server.rules.failover_election.inputs import ElectionTiming, LastPrimaryContact
 from broker.server.rules.failover_election.phases import ROLES, TRANSITIONS, Phase, TransitionReason
-from broker.wire.facts import AnyFact
+from broker.wire.authority.profiles import PROFILES
 from broker.wire.ids import Service
+from broker.wire.journal.facts import AnyFact
 from broker.wire.messages import AnyEvent, AnyRequest
-from broker.wire.profiles import PROFILES
 from broker.wire.reasons import Reason
 from contrib.generate import contacts, figures, monitoring, problems, reference
 from contrib.generate.completions import render_completion_table

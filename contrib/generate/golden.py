@@ -10,11 +10,11 @@ from pathlib import Path
 
 import msgspec
 
-from broker.wire import roster
 from broker.wire.codec import encode, encode_journal_record, encode_untagged_struct
-from broker.wire.facts import AnyFact
+from broker.wire.hosts import roster
+from broker.wire.journal.facts import AnyFact
 from broker.wire.messages import AnyEvent, ReplyEnvelope, RequestEnvelope
-from broker.wire.work import CompleteWork, Lease, LeaseWorkReply, WorkItem, WorkResult
+from broker.wire.processes.work import CompleteWork, Lease, LeaseWorkReply, WorkItem, WorkResult
 from tests.support.sample_messages import (
     EVENTS,
     FACTS,

@@ -11,8 +11,8 @@ import yaml  # installed as a dependency of schemathesis
 
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import get_default_log_level
-from broker.wire.facts import AnyFact
-from broker.wire.metrics import PREFIX, Metric
+from broker.wire.journal.facts import AnyFact
+from broker.wire.monitoring.metrics import PREFIX, Metric
 from contrib.generate.markdown_tables import read_enum_member_docstring, render_markdown_table, tag
 
 CONTRIB = Path(__file__).parents[2] / "contrib"

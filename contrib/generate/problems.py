@@ -12,7 +12,7 @@ from broker.server.monitoring.health.rules import (
     NoAlert,
     ProblemRule,
 )
-from broker.wire.problems import ProblemCode as Code
+from broker.wire.monitoring.problems import ProblemCode as Code
 from contrib.generate.markdown_tables import read_enum_member_docstring
 
 EVENT_TIMING = {

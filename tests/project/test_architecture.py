@@ -3,6 +3,7 @@
 import ast
 import configparser
 import functools
+import graphlib
 from collections.abc import Iterator
 from pathlib import Path
 from typing import get_args
@@ -239,6 +240,23 @@ def _iter_imported_names(path: Path) -> Iterator[str]:
             yield from (f"{node.module}.{alias.name}" for alias in node.names)
         elif isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
+
+
+@pytest.mark.parametrize("package", ["broker/wire", "broker/server/ledger"])
+def test_modules_that_are_grouped_by_subject_have_no_import_cycle(package: str) -> None:
+    modules = {
+        ".".join(path.relative_to(ROOT).with_suffix("").parts): path
+        for path in (ROOT / package).rglob("*.py")
+    }
+    imports = {
+        module: {
+            name if name in modules else name.rpartition(".")[0]
+            for name in _iter_imported_names(path)
+        }
+        for module, path in modules.items()
+    }
+    assert any(imported & modules.keys() for imported in imports.values())
+    graphlib.TopologicalSorter(imports).prepare()  # raises CycleError
 
 
 @pytest.mark.long

@@ -12,7 +12,7 @@ import pytest
 from broker.common.runtime import log_events
 from broker.common.runtime.log_events import DEBUG_EVENTS, ERROR_EVENTS, WARNING_EVENTS, EventName
 from broker.server.cluster.audit.trail import LOGGED_FACTS
-from broker.wire.enrollment import CreateInvite, InviteView
+from broker.wire.hosts.enrollment import CreateInvite, InviteView
 from broker.wire.ids import Service
 from contrib.generate.markdown_tables import read_enum_member_docstring, tag
 from tests.support.mesh.in_process_broker import InProcessBroker

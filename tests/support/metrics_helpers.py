@@ -9,7 +9,7 @@ from typing import Any
 from prometheus_client.parser import text_string_to_metric_families
 
 from broker.wire.ids import Service
-from broker.wire.metrics import GetMetrics, Metric, MetricsView
+from broker.wire.monitoring.metrics import GetMetrics, Metric, MetricsView
 from tests.support.mesh.in_process_broker import InProcessBroker
 from workers.console.prometheus_collector import render_prometheus_text
 

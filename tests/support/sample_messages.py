@@ -11,9 +11,9 @@ import msgspec
 from hypothesis import strategies as st
 from msgspec import inspect
 
-from broker.wire.facts import AnyFact
+from broker.wire.journal.facts import AnyFact
 from broker.wire.messages import AnyEvent, AnyReply, AnyRequest
-from broker.wire.work import WorkItem, WorkResult
+from broker.wire.processes.work import WorkItem, WorkResult
 
 REQUESTS: tuple[type[msgspec.Struct], ...] = get_args(AnyRequest)
 REPLIES: tuple[type[msgspec.Struct], ...] = get_args(AnyReply)

@@ -10,32 +10,36 @@ import msgspec
 
 from broker.common.settings.hooks import RELOAD_EVENTS
 from broker.common.units import UnixSeconds
-from broker.wire.approval import ApprovalListView, JoinApprovalRequest
-from broker.wire.audit import (
+from broker.wire.authority.ca import KeySlotView
+from broker.wire.authority.policy import Policy, PolicyView
+from broker.wire.authority.rollover import RolloverView
+from broker.wire.certificates.deployments import DeploymentsView
+from broker.wire.certificates.guests import GuestsView
+from broker.wire.cluster.audit import (
     AuditLogEntry,
     AuditVerificationResult,
     AuditView,
     ComplianceRuleResult,
     ComplianceView,
 )
-from broker.wire.authority import KeySlotView
-from broker.wire.backup import BackupListEntry, BackupListView
+from broker.wire.cluster.backup import BackupListEntry, BackupListView
+from broker.wire.cluster.failover import MergeConflictListView
+from broker.wire.cluster.failover_probes import DiscoveredMDNSService, PeerProbeResult, PeersView
+from broker.wire.cluster.signed_statements import KeyHolderRoleReport
 from broker.wire.console_api import CertificateView, HookListEntry, HookRun, HookRunsView, HooksView
-from broker.wire.deployments import DeploymentsView
-from broker.wire.enrollment import InviteListView, InviteView
-from broker.wire.failover import MergeConflictListView
-from broker.wire.failover_probes import DiscoveredMDNSService, PeerProbeResult, PeersView
-from broker.wire.guests import GuestsView
+from broker.wire.hosts.approval import ApprovalListView, JoinApprovalRequest
+from broker.wire.hosts.enrollment import InviteListView, InviteView
+from broker.wire.hosts.roster import MemberCertificateEntry, MembersView, MemberView
 from broker.wire.ids import Role
+from broker.wire.monitoring.notifications import (
+    Notification,
+    NotificationOutboxEntry,
+    NotificationsView,
+)
 from broker.wire.node import TakeoverOutlook, WorkersView, WorkerView
-from broker.wire.notifications import Notification, NotificationOutboxEntry, NotificationsView
-from broker.wire.policy import Policy, PolicyView
-from broker.wire.remote_workers import RemoteWorkersView, RemoteWorkerView
-from broker.wire.rollover import RolloverView
-from broker.wire.roster import MemberCertificateEntry, MembersView, MemberView
-from broker.wire.signed_statements import KeyHolderRoleReport
-from broker.wire.tokens import TokensView, TokenView
-from broker.wire.watchdog import SupervisedProcessEntry
+from broker.wire.people.tokens import TokensView, TokenView
+from broker.wire.processes.remote_workers import RemoteWorkersView, RemoteWorkerView
+from broker.wire.processes.watchdog import SupervisedProcessEntry
 from tests.support.cli.guests import GUESTS, GUESTS_SUMMARY, PRINTER_VIEW
 from tests.support.cli.sample_views import (
     DAY_S,

@@ -24,19 +24,19 @@ from broker.common.runtime.sockets import (
     bind_request_router,
 )
 from broker.wire.base import Ack, ErrorReply, Reply, Request
+from broker.wire.cluster.forwarding import CheckReplication, ReplicationVerdict
 from broker.wire.codec import convert_error_to_reply, decode_request_envelope, encode
-from broker.wire.dashboard import CheckDashboardSession
-from broker.wire.forwarding import CheckReplication, ReplicationVerdict
-from broker.wire.liveness import (
+from broker.wire.messages import AnyEvent, ReplyEnvelope, RequestEnvelope
+from broker.wire.node import GetNode, NodeView
+from broker.wire.people.dashboard import CheckDashboardSession
+from broker.wire.processes.liveness import (
     Goodbye,
     RegisterWorker,
     WorkerHeartbeat,
     WorkerHeartbeatReply,
     WorkerRegistered,
 )
-from broker.wire.messages import AnyEvent, ReplyEnvelope, RequestEnvelope
-from broker.wire.node import GetNode, NodeView
-from broker.wire.watchdog import OverdueProcessesView, ReportProcesses
+from broker.wire.processes.watchdog import OverdueProcessesView, ReportProcesses
 from tests.support.polling import PATIENCE_S, eventually
 
 Respond = Callable[[Any], Reply | None]

@@ -8,7 +8,7 @@ import msgspec
 
 from broker.common.errors import AlreadyEnrolledError, MalformedMessageError, MeshError
 from broker.common.text import replace_unprintable
-from broker.wire import acme
+from broker.wire.certificates import acme
 from workers.acme.authentication import JWSVerifier, VerifiedJWS, require_valid_account
 from workers.acme.logic import jws, resources
 from workers.acme.logic.problems import CONFLICT, FORBIDDEN, ACMEError, make_malformed_error

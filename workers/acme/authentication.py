@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from broker.common.clock import boottime_ms
-from broker.wire.acme import ACMEAccount, ACMERequestSigner, FindACMEAccount
+from broker.wire.certificates.acme import ACMEAccount, ACMERequestSigner, FindACMEAccount
 from workers.acme.logic import jws, problems
 from workers.acme.logic.nonces import NonceStore
 from workers.acme.logic.urls import BaseURL

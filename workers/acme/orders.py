@@ -8,9 +8,9 @@ import msgspec
 from broker.common.clock import wall_clock_s
 from broker.common.display.formatting import format_rfc3339
 from broker.common.errors import AlreadyEnrolledError, ConflictError, NotFoundError, RevokedError
-from broker.wire import acme as wire
 from broker.wire.base import Ack
-from broker.wire.challenges import ChallengeKind, get_challenge_types_for_name
+from broker.wire.certificates import acme as wire
+from broker.wire.certificates.challenges import ChallengeKind, get_challenge_types_for_name
 from workers.acme.accounts import get_sanitized_user_agent
 from workers.acme.authentication import JWSVerifier, VerifiedJWS
 from workers.acme.logic import problems, resources

@@ -10,8 +10,8 @@ from typing import TypeVar
 
 from broker.common import errors
 from broker.common.clock import boottime_ms
-from broker.wire.acme import ACMERelayBody, ACMERequest, RelayedACMEReply
 from broker.wire.base import Reply
+from broker.wire.certificates.acme import ACMERelayBody, ACMERequest, RelayedACMEReply
 from broker.wire.node import GetNode, NodeView
 from workers.shared.httpserver.routes import BrokerRequester, validate_request
 from workers.shared.peers.primary_relay import PrimaryRelay

@@ -7,7 +7,7 @@ from broker.common.errors import MeshError, PeerUnreachableError
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import OutboundSettings
 from broker.wire.base import Ack
-from broker.wire.login import GetLogin, LoginView, ReportProvider
+from broker.wire.people.login import GetLogin, LoginView, ReportProvider
 from workers.shared.httpserver.routes import BrokerRequester
 
 INTERVAL_S = 300.0

@@ -15,8 +15,8 @@ from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
-from broker.wire.acme import ACMEAccountRequirements, GetACMERequirements
 from broker.wire.base import Body
+from broker.wire.certificates.acme import ACMEAccountRequirements, GetACMERequirements
 from broker.wire.node import NodeEndpoint
 from workers.acme.accounts import AccountHandler
 from workers.acme.authentication import JWSVerifier, VerifiedJWS

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
-from broker.wire.work import ApprovalResult, RequestApproval
+from broker.wire.processes.work import ApprovalResult, RequestApproval
 from workers.approval.prompt_rules import AUTO_DENY_REASON, make_denial, make_leave_pending_result
 
 if TYPE_CHECKING:

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from broker.common.errors import MalformedMessageError, SettingsError
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import NO_PROXY, ApprovalSettings, OutboundSettings
-from broker.wire.operator_names import format_operator
+from broker.wire.people.operator_names import format_operator
 from workers.approval.decider import ApprovalDecider, DenyAllDecider, LeavePendingDecider
 from workers.approval.prompt import PromptDecider
 from workers.approval.terminal import Terminal

@@ -4,7 +4,7 @@ from broker.common.clock import boottime_ms
 from broker.common.errors import LeaseLostError, MeshError
 from broker.common.units import Millis
 from broker.wire.base import Ack
-from broker.wire.work import ExtendLease, Lease
+from broker.wire.processes.work import ExtendLease, Lease
 from workers.shared.loop import WorkerContext
 
 EXTEND_TIMEOUT_MS = 1_000

@@ -7,11 +7,11 @@ pending. If a worker dies, its lease expires and another worker gets the request
 from broker.common.errors import ForbiddenError, LeaseLostError, NoMeshError, NotPrimaryError
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log, log_crash
-from broker.wire import work as wire
-from broker.wire.approval import ApprovalListView, ListApprovals
 from broker.wire.base import Ack, Event
 from broker.wire.events import WorkAvailable
+from broker.wire.hosts.approval import ApprovalListView, ListApprovals
 from broker.wire.ids import Service
+from broker.wire.processes import work as wire
 from workers.approval import prompt_rules
 from workers.approval.decider import ApprovalDecider
 from workers.approval.lease_renewer import LeaseRenewer

@@ -8,7 +8,7 @@ from broker.common.duration import Duration
 from broker.common.errors import LeaseLostError
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
-from broker.wire.work import ApprovalResult, RequestApproval
+from broker.wire.processes.work import ApprovalResult, RequestApproval
 from workers.approval import prompt_rules
 from workers.approval.terminal import Terminal, TerminalGoneError
 

@@ -6,8 +6,8 @@ cannot inject terminal control sequences.
 
 from broker.common.display import wildcards
 from broker.common.text import replace_unprintable, truncate
-from broker.wire.approval import SERVICE_METHOD
-from broker.wire.work import ApprovalResult, RequestApproval
+from broker.wire.hosts.approval import SERVICE_METHOD
+from broker.wire.processes.work import ApprovalResult, RequestApproval
 
 AUTO_DENY_REASON = "enrollment auto-denied (no interactive console to approve)"
 VALUE_LENGTH_MAX = 400

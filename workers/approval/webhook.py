@@ -21,7 +21,7 @@ from broker.common.runtime.secret_file import read_secret_file
 from broker.common.settings.sections import NO_PROXY, ApprovalSettings, OutboundSettings
 from broker.common.units import compute_backoff_ms
 from broker.wire.base import RedactedRepr
-from broker.wire.work import ApprovalResult, RequestApproval
+from broker.wire.processes.work import ApprovalResult, RequestApproval
 from workers.approval import webhook_protocol
 from workers.approval.prompt_rules import make_leave_pending_result
 from workers.shared.peers import external_post, threaded_calls

@@ -18,8 +18,8 @@ import msgspec
 
 from broker.common.errors import MalformedMessageError
 from broker.common.units import UnixSeconds
-from broker.wire.operator_names import validate_operator_name
-from broker.wire.work import ApprovalResult, RequestApproval
+from broker.wire.people.operator_names import validate_operator_name
+from broker.wire.processes.work import ApprovalResult, RequestApproval
 from workers.approval import prompt_rules
 
 TIMESTAMP_HEADER = "X-Certmesh-Timestamp"

@@ -10,8 +10,8 @@ from broker.common.settings.advertised_addresses import join_host_port
 from broker.common.settings.sections import HookSettings
 from broker.common.text import normalize_text
 from broker.wire import console_api
-from broker.wire.enrollment import CreateInvite, InviteView
-from broker.wire.invite import encode_invite
+from broker.wire.hosts.enrollment import CreateInvite, InviteView
+from broker.wire.hosts.invite import encode_invite
 from broker.wire.json_files import decode_json
 from broker.wire.mesh_api import InviteEndpoint, InviteTicket
 from broker.wire.node import NodeEndpoint, StatusView

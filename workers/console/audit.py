@@ -1,6 +1,6 @@
 """The API route that lists the audit log."""
 
-from broker.wire import audit as wire
+from broker.wire.cluster import audit as wire
 from workers.shared.httpserver.routes import HTTPRequest, IntQueryParameter, Route
 
 

@@ -17,9 +17,9 @@ from broker.common.settings.hooks import (
 from broker.common.settings.loading import load_settings
 from broker.common.settings.sections import Settings
 from broker.wire import console_api as wire
-from broker.wire.enrollment import InviteView
+from broker.wire.hosts.enrollment import InviteView
+from broker.wire.hosts.renewal import StartHookTest
 from broker.wire.node import GetStatus, StatusView
-from broker.wire.renewal import StartHookTest
 from workers.console import api_rules
 from workers.shared.httpserver import idempotency
 from workers.shared.httpserver.routes import (

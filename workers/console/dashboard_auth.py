@@ -21,13 +21,13 @@ from broker.common.clock import boottime_ms
 from broker.common.errors import BadCredentialError, ForbiddenError, MeshError, SettingsError
 from broker.common.units import Millis
 from broker.wire.base import Ack
-from broker.wire.dashboard import (
+from broker.wire.people.dashboard import (
     AuthenticateDashboardCertificate,
     CheckDashboardSession,
     DashboardGrants,
 )
+from broker.wire.people.tokens import AuthenticateAPIToken, TokenView
 from broker.wire.reasons import Reason
-from broker.wire.tokens import AuthenticateAPIToken, TokenView
 from workers.console.sessions import Session, SessionStore
 from workers.shared.httpserver.dispatch import RequestCredentials
 from workers.shared.httpserver.listener import parse_host_and_port

@@ -1,6 +1,6 @@
 """The API route that lists deployments."""
 
-from broker.wire.deployments import DeploymentsView, ListDeployments
+from broker.wire.certificates.deployments import DeploymentsView, ListDeployments
 from workers.shared.httpserver import routes
 
 DEPLOYMENTS_QUERY = (

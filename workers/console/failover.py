@@ -1,6 +1,6 @@
 """The API route that lists merge conflicts for review."""
 
-from broker.wire import failover as wire
+from broker.wire.cluster import failover as wire
 from workers.shared.httpserver.routes import IntQueryParameter, Route, StrQueryParameter
 
 LIMIT_REVIEWS = IntQueryParameter(name="limit", summary="Maximum number of conflicts.", default=500)

@@ -15,17 +15,17 @@ from broker.common.clock import boottime_ms
 from broker.common.runtime.metrics import MetricsRecorder
 from broker.common.runtime.paths import Paths
 from broker.wire import codec
-from broker.wire import forwarding as wire
+from broker.wire.authority.rollover import GetRollover
 from broker.wire.base import Ack, Body, Reply, Request
-from broker.wire.guests import GetGuest
-from broker.wire.login import ListPeople
+from broker.wire.certificates.guests import GetGuest
+from broker.wire.certificates.service_page import GetService
+from broker.wire.cluster import forwarding as wire
 from broker.wire.messages import RequestEnvelope
 from broker.wire.node import GetNode, NodeEndpoint, NodeView
+from broker.wire.people.login import ListPeople
+from broker.wire.people.ssh import ListSSHCertificates
+from broker.wire.processes.remote_workers import ListRemoteWorkers
 from broker.wire.reasons import Reason
-from broker.wire.remote_workers import ListRemoteWorkers
-from broker.wire.rollover import GetRollover
-from broker.wire.service_page import GetService
-from broker.wire.ssh import ListSSHCertificates
 from workers.console.unreplicated import ChangeWatcher
 from workers.shared.httpserver.routes import BrokerRequester
 from workers.shared.peers.primary_relay import PrimaryRelay

@@ -1,6 +1,6 @@
 """The API route that lists guests."""
 
-from broker.wire import guests as wire
+from broker.wire.certificates import guests as wire
 from workers.shared.httpserver.routes import IntQueryParameter, Route, StrQueryParameter
 
 LIMIT = IntQueryParameter(name="limit", summary="Maximum number of entries.", default=200)

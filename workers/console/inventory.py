@@ -2,7 +2,7 @@
 
 from typing import cast, get_args
 
-from broker.wire import inventory as wire
+from broker.wire.certificates import inventory as wire
 from workers.shared.httpserver import routes
 
 CERTIFICATES_QUERY = (

@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Iterator
 from broker.client import AsyncSubscription
 from broker.common.errors import BusyError, MeshError
 from broker.common.runtime.paths import Paths
-from broker.wire.audit import AuditLogEntry, AuditView, ListAudit
+from broker.wire.cluster.audit import AuditLogEntry, AuditView, ListAudit
 from broker.wire.events import RosterChanged
 from broker.wire.mesh_api import REPLY_JSON
 from workers.shared.httpserver.routes import (

@@ -3,8 +3,8 @@
 from broker.common.errors import ConflictError, PeerUnreachableError
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import OutboundSettings
-from broker.wire import login as wire
-from broker.wire.problems import list_texts
+from broker.wire.monitoring.problems import list_texts
+from broker.wire.people import login as wire
 from workers.shared.httpserver import routes
 
 

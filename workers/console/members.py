@@ -1,6 +1,6 @@
 """The API route that lists members."""
 
-from broker.wire import roster as wire
+from broker.wire.hosts import roster as wire
 from workers.shared.httpserver import routes
 
 LIMIT_MEMBERS = routes.IntQueryParameter(

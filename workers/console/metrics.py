@@ -10,7 +10,7 @@ from ipaddress import ip_address
 from broker.common.clock import boottime_ms
 from broker.common.errors import MeshError
 from broker.common.units import Millis
-from broker.wire.metrics import GetMetrics, Metric, MetricSample, MetricsView
+from broker.wire.monitoring.metrics import GetMetrics, Metric, MetricSample, MetricsView
 from workers.console.dashboard_auth import require_localhost_host_header
 from workers.console.listen import start_http_server_on_port
 from workers.shared.httpserver.dispatch import (

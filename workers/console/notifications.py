@@ -1,6 +1,6 @@
 """The API route that lists notifications."""
 
-from broker.wire.notifications import ListNotifications, NotificationsView
+from broker.wire.monitoring.notifications import ListNotifications, NotificationsView
 from workers.shared.httpserver.routes import IntQueryParameter, Route
 
 LIMIT_NOTIFICATIONS = IntQueryParameter(

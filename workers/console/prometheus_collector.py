@@ -23,7 +23,7 @@ from typing_extensions import override
 
 from broker.common.runtime.version import get_installed_version
 from broker.wire.codec import WIRE_VERSION
-from broker.wire.metrics import HostMetrics, Metric, MetricSample, MetricsView
+from broker.wire.monitoring.metrics import HostMetrics, Metric, MetricSample, MetricsView
 
 TOTAL = "_total"
 """prometheus-client appends this suffix to counter names itself."""

@@ -9,8 +9,8 @@ import msgspec
 
 from broker.common.settings.sections import ListenSettings
 from broker.wire.console_api import PrometheusTargetGroup
+from broker.wire.hosts.roster import ListMembers, MembersView
 from broker.wire.node import MemberListEntry
-from broker.wire.roster import ListMembers, MembersView
 from workers.shared.httpserver import routes
 from workers.shared.httpserver.listener import PORT_MAX, parse_host_and_port
 

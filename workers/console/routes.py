@@ -1,8 +1,9 @@
 """The admin API's route table: the declared endpoints, and the routes that are written by hand."""
 
-from broker.wire import approval, console_api, enrollment
+from broker.wire import console_api
+from broker.wire.hosts import approval, enrollment
+from broker.wire.hosts.renewal import HookTestReply
 from broker.wire.node import GetStatus, StatusView
-from broker.wire.renewal import HookTestReply
 from workers.console.audit import AUDIT_ROUTES
 from workers.console.composite_handlers import RUNS_SHOWN, LocalNodeAPIHandler
 from workers.console.deployments import DEPLOYMENT_ROUTES

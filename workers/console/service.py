@@ -21,7 +21,7 @@ from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
 from broker.wire.base import Ack
 from broker.wire.console_api import OpenDashboardSessionBody
-from broker.wire.dashboard import ReportDashboardSessions
+from broker.wire.people.dashboard import ReportDashboardSessions
 from workers.console.api_rules import require_node_user_or_root
 from workers.console.composite_handlers import LocalNodeAPIHandler
 from workers.console.dashboard_server import DashboardServer

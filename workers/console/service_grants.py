@@ -5,7 +5,7 @@ from urllib.parse import quote
 
 from broker.common.errors import ConflictError, NotFoundError
 from broker.common.runtime.paths import Paths
-from broker.wire import guests as wire
+from broker.wire.certificates import guests as wire
 from broker.wire.node import GetNode, NodeView
 from workers.shared.httpserver import routes
 from workers.shared.peers.primary_relay import PrimaryRelay

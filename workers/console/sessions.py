@@ -17,8 +17,8 @@ from broker.common.clock import wall_clock_s
 from broker.common.errors import BadCredentialError
 from broker.common.units import Millis, UnixSeconds
 from broker.wire.base import RedactedRepr
-from broker.wire.dashboard import DashboardSession
 from broker.wire.ids import Scope
+from broker.wire.people.dashboard import DashboardSession
 from broker.wire.reasons import Reason
 
 LINK_TTL_MS = 120_000

@@ -1,6 +1,6 @@
 """The API route that lists SSH certificates."""
 
-from broker.wire import ssh as wire
+from broker.wire.people import ssh as wire
 from workers.shared.httpserver.routes import IntQueryParameter, Route
 
 SSH_ROUTES = (

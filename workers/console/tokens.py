@@ -3,7 +3,7 @@
 import base64
 import secrets
 
-from broker.wire import tokens as wire
+from broker.wire.people import tokens as wire
 from workers.console.dashboard_auth import TOKEN_PREFIX, hash_token
 from workers.shared.httpserver import idempotency
 from workers.shared.httpserver.routes import (

@@ -1,6 +1,6 @@
 """The API route that exports the CA certificates and CRLs."""
 
-from broker.wire.enrollment import CACertificatesAndCRLsReply
+from broker.wire.hosts.enrollment import CACertificatesAndCRLsReply
 from workers.shared.httpserver import routes
 from workers.shared.httpserver.trust_cache import CACertificateAndCRLCache
 

@@ -13,8 +13,8 @@ from typing_extensions import override
 
 from broker.common.errors import MeshError
 from broker.wire.base import Request
-from broker.wire.forwarding import CheckReplication, ReplicationVerdict
-from broker.wire.problems import WARNING_HEADER, ProblemCode
+from broker.wire.cluster.forwarding import CheckReplication, ReplicationVerdict
+from broker.wire.monitoring.problems import WARNING_HEADER, ProblemCode
 from workers.shared.httpserver.connection import Connection
 from workers.shared.httpserver.dispatch import RequestDispatcher
 from workers.shared.httpserver.routes import BrokerRequester, HTTPRequest, HTTPResponse, Route

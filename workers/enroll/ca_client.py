@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from broker.common.errors import MeshError, PeerUnreachableError, PinMismatchError
 from broker.common.host.remote_clock import RemoteTime, fetch_remote_time
-from broker.wire.enrollment import JoinAnswer, PublicMeshInfoReply
+from broker.wire.hosts.enrollment import JoinAnswer, PublicMeshInfoReply
 from broker.wire.mesh_api import JoinBody
 from broker.wire.node import NodeEndpoint
 from workers.enroll.ca_verifier import PATH as BUNDLE_PATH

@@ -4,9 +4,9 @@ import ssl
 
 from broker.common.clock import boottime_ms, wall_clock_s
 from broker.common.errors import CALockedError, MeshError, PeerUnreachableError
+from broker.wire.hosts.roster import TrustBundleContents
 from broker.wire.node import NodeEndpoint
 from broker.wire.reasons import Reason
-from broker.wire.roster import TrustBundleContents
 from workers.enroll import key_holders
 from workers.shared.certificates.leaf_validation import parse_certificate
 from workers.shared.peers.session import PinnedSession, build_https_urls

@@ -15,8 +15,8 @@ from broker.common import errors
 from broker.common.display.formatting import format_rfc3339
 from broker.common.runtime.exit_codes import Exit
 from broker.common.units import UnixSeconds
-from broker.wire.enrollment import JoinAnswer
-from broker.wire.invite import decode_invite, is_for_host, is_pattern
+from broker.wire.hosts.enrollment import JoinAnswer
+from broker.wire.hosts.invite import decode_invite, is_for_host, is_pattern
 from broker.wire.mesh_api import InviteEndpoint, InviteTicket, JoinBody
 from broker.wire.node import Membership, NodeEndpoint
 

@@ -22,12 +22,12 @@ from broker.common.runtime.paths import Paths
 from broker.common.settings.advertised_addresses import choose_advertised_addresses
 from broker.common.settings.sections import Settings
 from broker.wire.checksummed_json import encode_with_checksum
-from broker.wire.enrollment import JoinAnswer
 from broker.wire.hostname import is_dns_name
+from broker.wire.hosts.enrollment import JoinAnswer
+from broker.wire.hosts.roster import WhoAmIAnswer
+from broker.wire.hosts.verification_words import derive_verification_words
+from broker.wire.monitoring.problems import Problem, ProblemCode, list_texts
 from broker.wire.node import Membership, NodeEndpoint
-from broker.wire.problems import Problem, ProblemCode, list_texts
-from broker.wire.roster import WhoAmIAnswer
-from broker.wire.verification_words import derive_verification_words
 from workers.enroll import join_rules
 from workers.enroll.ca_client import CAClient, find_ca_with_pinned_root, find_local_source_address
 from workers.enroll.ticket import TicketFile

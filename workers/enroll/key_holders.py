@@ -21,8 +21,8 @@ from broker.common.certfiles.x509_fields import (
 )
 from broker.common.errors import BundleRejectedError, MeshError
 from broker.wire.codec import decode_untagged_struct
+from broker.wire.hosts.roster import BUNDLE_LABEL, KeyHolder, SignedTrustBundle, TrustBundleContents
 from broker.wire.node import NodeEndpoint
-from broker.wire.roster import BUNDLE_LABEL, KeyHolder, SignedTrustBundle, TrustBundleContents
 from workers.shared.certificates import leaf_validation
 
 REJECTED_HINT = (

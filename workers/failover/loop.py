@@ -14,8 +14,8 @@ from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
-from broker.wire import failover_probes, twins
 from broker.wire.base import Ack, Event
+from broker.wire.cluster import failover_probes, twins
 from broker.wire.events import BundleChanged, CALockStateChanged, CertificateChanged, RoleChanged
 from broker.wire.ids import Service
 from broker.wire.mesh_api import KeyHolderProbeBody

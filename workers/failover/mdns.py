@@ -14,7 +14,7 @@ from zeroconf import ServiceBrowser, ServiceInfo, ServiceStateChange, Zeroconf
 
 from broker.common.host.addresses import detect_addresses, list_directly_connected_networks
 from broker.common.settings.sections import Discovery
-from broker.wire.failover_probes import DiscoveredMDNSService, MDNSAnnouncement
+from broker.wire.cluster.failover_probes import DiscoveredMDNSService, MDNSAnnouncement
 from workers.failover.probe_rules import parse_mdns_record
 from workers.shared.mdns import open_zeroconf
 

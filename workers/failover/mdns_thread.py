@@ -15,7 +15,7 @@ from broker.common.clock import boottime_ms
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
 from broker.common.units import Millis, compute_backoff_ms
-from broker.wire.failover_probes import DiscoveredMDNSService, MDNSAnnouncement
+from broker.wire.cluster.failover_probes import DiscoveredMDNSService, MDNSAnnouncement
 from workers.failover.probe_rules import add_discovered_service
 
 if TYPE_CHECKING:

@@ -8,7 +8,7 @@ from typing import Any
 from broker.common.errors import NotAMemberError, UnavailableError
 from broker.common.units import UnixSeconds
 from broker.wire.hostname import COMMON_NAME_LENGTH_MAX, HOST_LENGTH_MAX
-from broker.wire.roster import AuthenticatedPeer
+from broker.wire.hosts.roster import AuthenticatedPeer
 from workers.shared.httpserver.connection import Connection
 
 

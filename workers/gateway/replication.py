@@ -1,11 +1,12 @@
 """Mutual TLS routes between CA key holders: replication, key transfers and relayed requests."""
 
-from broker.wire import forwarding, key_slots
-from broker.wire import replication as wire
-from broker.wire.acme import ACMERelayBody, HandleRelayedACMERequest, RelayedACMEReply
+from broker.wire.authority import key_slots
 from broker.wire.base import Ack
-from broker.wire.revocation_reports import ReportRevocations, RevocationProof, RevocationsAdopted
-from broker.wire.twins import TwinAnswer, TwinProbe, TwinReport
+from broker.wire.certificates.acme import ACMERelayBody, HandleRelayedACMERequest, RelayedACMEReply
+from broker.wire.cluster import forwarding
+from broker.wire.cluster import replication as wire
+from broker.wire.cluster.twins import TwinAnswer, TwinProbe, TwinReport
+from broker.wire.revocation.reports import ReportRevocations, RevocationProof, RevocationsAdopted
 from workers.gateway.request_rules import OCTET_STREAM, build_journal_page_response
 from workers.shared.httpserver.routes import (
     BrokerRequester,

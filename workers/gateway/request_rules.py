@@ -4,10 +4,10 @@ import re
 
 from broker.common import errors
 from broker.common.units import UnixSeconds
-from broker.wire.enrollment import JoinAnswer
+from broker.wire.cluster.replication import JournalPageReply
+from broker.wire.hosts.enrollment import JoinAnswer
+from broker.wire.hosts.roster import AuthenticatedPeer, TrustBundleReply
 from broker.wire.mesh_api import REPLY_JSON, JoinBody
-from broker.wire.replication import JournalPageReply
-from broker.wire.roster import AuthenticatedPeer, TrustBundleReply
 from workers.shared.certificates.pem import encode_crl_pem
 from workers.shared.httpserver.problem import to_retry_after_seconds
 from workers.shared.httpserver.routes import HTTPRequest, HTTPResponse

@@ -4,13 +4,10 @@ import ssl
 
 from msgspec.structs import replace
 
-from broker.wire import copy_transfer, mesh_api, remote_workers, renewal, roster
-from broker.wire import enrollment as wire
-from broker.wire.backup import OFFER_BYTES_MAX, BundleOfferBody, OfferTrustBundle
+from broker.wire import mesh_api
 from broker.wire.base import Ack
-from broker.wire.deployments import REPORTS_BYTES_MAX
-from broker.wire.failover_probes import HelloAnswer, KeyHolderProbe
-from broker.wire.guests import (
+from broker.wire.certificates.deployments import REPORTS_BYTES_MAX
+from broker.wire.certificates.guests import (
     RELEASE_DRY_RUN_PATH,
     RELEASE_PATH,
     IssueServiceCertificate,
@@ -19,7 +16,13 @@ from broker.wire.guests import (
     RenewServiceBody,
     ServiceReleased,
 )
-from broker.wire.ssh import CertifySSHHost, SSHHostCertificate, SSHHostKeyBody
+from broker.wire.cluster import copy_transfer
+from broker.wire.cluster.backup import OFFER_BYTES_MAX, BundleOfferBody, OfferTrustBundle
+from broker.wire.cluster.failover_probes import HelloAnswer, KeyHolderProbe
+from broker.wire.hosts import enrollment as wire
+from broker.wire.hosts import renewal, roster
+from broker.wire.people.ssh import CertifySSHHost, SSHHostCertificate, SSHHostKeyBody
+from broker.wire.processes import remote_workers
 from workers.gateway import request_rules
 from workers.gateway.replication import GOSSIP_BODY_BYTES, REPLICA_ROUTES, SIGNING_TIMEOUT_MS
 from workers.shared.httpserver import routes

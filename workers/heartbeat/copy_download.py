@@ -9,7 +9,7 @@ from functools import partial
 from broker.common.clock import boottime_ms
 from broker.common.errors import MeshError
 from broker.common.text import TEXT_LENGTH_MAX
-from broker.wire import copy_transfer as wire
+from broker.wire.cluster import copy_transfer as wire
 from broker.wire.node import NodeEndpoint
 from workers.shared.loop import InterruptibleWait, WorkerContext
 from workers.shared.peers.parallel_calls import PeerSessionProtocol

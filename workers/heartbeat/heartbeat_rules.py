@@ -9,9 +9,9 @@ from collections.abc import Iterable, Sequence
 from msgspec.structs import replace
 
 from broker.common.units import UnixSeconds
+from broker.wire.hosts.roster import HeartbeatAnswer, HeartbeatPlan
 from broker.wire.mesh_api import HeartbeatBody
 from broker.wire.node import NodeEndpoint
-from broker.wire.roster import HeartbeatAnswer, HeartbeatPlan
 
 TARGETS_MAX = 16
 """Maximum number of key holders to contact. Any beyond this are ignored."""

@@ -25,14 +25,15 @@ from broker.common.runtime.logs import log
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
 from broker.common.units import UnixSeconds
-from broker.wire import copy_transfer, roster
-from broker.wire.backup_copies import CopyOffer
 from broker.wire.base import Ack, Event
+from broker.wire.cluster import copy_transfer
+from broker.wire.cluster.backup_copies import CopyOffer
 from broker.wire.events import CertificateChanged, DeploymentsChanged, RoleChanged
+from broker.wire.hosts import roster
 from broker.wire.ids import Service
 from broker.wire.mesh_api import HeartbeatBody
 from broker.wire.node import Membership, NodeEndpoint
-from broker.wire.timer import INTERVAL_VARIABLE
+from broker.wire.processes.timer import INTERVAL_VARIABLE
 from workers.heartbeat import heartbeat_rules
 from workers.heartbeat.copy_download import CopyDownload
 from workers.shared.log_dedup import LogDeduplicator

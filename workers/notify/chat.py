@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 import msgspec
 
 from broker.common.display.formatting import format_rfc3339
-from broker.wire.notifications import Notification
+from broker.wire.monitoring.notifications import Notification
 from workers.notify.message_formats import format_notification_title, format_push_notification_body
 
 SCHEMA = "certmesh.notice/1"

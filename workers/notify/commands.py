@@ -8,7 +8,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from broker.common.display import hints
-from broker.wire.notifications import Notification
+from broker.wire.monitoring.notifications import Notification
 
 LOGIN_UID_MIN = 1000
 _LOCAL = "\0"

@@ -20,12 +20,12 @@ from broker.common.runtime.paths import Paths
 from broker.common.settings import loading, shared
 from broker.common.settings.notify_targets import NotifyTarget
 from broker.common.settings.sections import NotifySettings, OutboundSettings, Settings
-from broker.wire import work as wire
 from broker.wire.base import Ack, Event
 from broker.wire.events import WorkAvailable
 from broker.wire.ids import Service
-from broker.wire.reporters import LENT_PREFIX, LentTargets
-from broker.wire.sharing import GetSharedFiles, SharedFiles
+from broker.wire.monitoring.reporters import LENT_PREFIX, LentTargets
+from broker.wire.monitoring.sharing import GetSharedFiles, SharedFiles
+from broker.wire.processes import work as wire
 from workers.notify.message_formats import IDLE, SEND_INTERVAL_MS, NotificationSendError
 from workers.shared.loop import IterationResult, WorkerContext
 

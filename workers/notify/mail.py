@@ -18,7 +18,7 @@ import msgspec
 
 from broker.common.runtime.paths import Paths
 from broker.common.settings.notify_targets import NotifyTarget
-from broker.wire.notifications import Notification
+from broker.wire.monitoring.notifications import Notification
 from workers.notify import credentials, message_formats
 from workers.shared.peers.abortable_sockets import OpenSockets
 

@@ -10,7 +10,7 @@ from types import MappingProxyType
 
 from broker.common.display.formatting import format_rfc3339
 from broker.common.text import replace_unprintable, truncate
-from broker.wire.notifications import Notification, Severity
+from broker.wire.monitoring.notifications import Notification, Severity
 
 IDLE = "idle (no targets are configured in [notify])"
 TITLE_LENGTH_MAX = 200

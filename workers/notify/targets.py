@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from broker.common.display.hints import Shell
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import NO_PROXY, NotifySettings, OutboundSettings
-from broker.wire.notifications import Notification
+from broker.wire.monitoring.notifications import Notification
 from workers.notify import commands
 from workers.notify.mail import MailSender
 from workers.notify.webhook import HTTPSender

@@ -17,7 +17,7 @@ from broker.common.runtime.secret_file import SECRET_BYTES_MIN
 from broker.common.settings.notify_targets import OPTION_KEYS, NotifyTarget, is_valid_token
 from broker.common.settings.sections import OutboundSettings
 from broker.common.units import UnixSeconds
-from broker.wire.notifications import Notification
+from broker.wire.monitoring.notifications import Notification
 from workers.notify import chat, credentials, message_formats
 from workers.notify.responses import check_http_response
 from workers.shared.peers import external_post

@@ -24,8 +24,11 @@ from broker.wire.base import Event
 from broker.wire.events import RoleChanged
 from broker.wire.ids import Service
 from broker.wire.node import Membership, NodeEndpoint
-from broker.wire.remote_workers import RegisterRemoteWorkerKeyBody, RemoteWorkerConnectionInfo
-from broker.wire.work import LeaseWork, LeaseWorkReply
+from broker.wire.processes.remote_workers import (
+    RegisterRemoteWorkerKeyBody,
+    RemoteWorkerConnectionInfo,
+)
+from broker.wire.processes.work import LeaseWork, LeaseWorkReply
 from workers.remote_renewal import primary_choice
 from workers.remote_renewal.curve_key import replace_rejected_curve_key
 from workers.remote_renewal.remote_context import RemoteWorkerContext

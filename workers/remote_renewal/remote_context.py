@@ -11,7 +11,7 @@ from broker.client.protocol import REQUEST_TIMEOUT_MS, default_heartbeat_deadlin
 from broker.common.clock import boottime_ms
 from broker.common.units import Millis
 from broker.wire.base import Reply, Request
-from broker.wire.liveness import SILENCE_MS_MAX, WorkerHeartbeat
+from broker.wire.processes.liveness import SILENCE_MS_MAX, WorkerHeartbeat
 from workers.shared.loop import WorkerContext
 
 R = TypeVar("R", bound=Reply)

@@ -22,8 +22,8 @@ from broker.common.runtime.logs import log
 from broker.common.settings.sections import RenewalSettings
 from broker.common.units import UnixSeconds
 from broker.wire.console_api import HookRun
-from broker.wire.renewal import ReportOwnCertificate
-from broker.wire.work import DryRunHookResult, InstallResult
+from broker.wire.hosts.renewal import ReportOwnCertificate
+from broker.wire.processes.work import DryRunHookResult, InstallResult
 from workers.renewal import outcomes, reusable_certificate
 from workers.renewal.client_paths import ClientPaths, HostPath
 from workers.renewal.deployment import driver, host_report, machine

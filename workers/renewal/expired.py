@@ -29,12 +29,12 @@ from broker.common.errors import (
     PeerUnreachableError,
     RenewalNotDueError,
 )
-from broker.wire import renewal_proofs
-from broker.wire.enrollment import IssuedCertificateChain
+from broker.wire.hosts import renewal_proofs
+from broker.wire.hosts.enrollment import IssuedCertificateChain
+from broker.wire.hosts.renewal import RenewalAnswer
 from broker.wire.mesh_api import RenewCertificateBody, RenewExpiredBody
 from broker.wire.node import Membership, NodeEndpoint
-from broker.wire.renewal import RenewalAnswer
-from broker.wire.work import RenewOwnCertificate
+from broker.wire.processes.work import RenewOwnCertificate
 from workers.shared.certificates import leaf_validation
 from workers.shared.certificates.versions import READ_ERRORS, LiveCertificate
 from workers.shared.loop import WorkerContext

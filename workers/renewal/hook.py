@@ -31,7 +31,7 @@ from broker.common.clock import boottime_ms
 from broker.common.runtime import bundle
 from broker.common.settings.hooks import describe_shebang_problem
 from broker.common.units import Millis
-from broker.wire.timer import RUN_VARIABLE
+from broker.wire.processes.timer import RUN_VARIABLE
 from workers.renewal.outcomes import OUTPUT_BYTES_KEPT, decode_hook_output_tail
 from workers.renewal.subreaper import Subreaper
 from workers.shared import pidfd

@@ -30,7 +30,7 @@ from broker.common.settings.hooks import HOOK_FILE_TIMEOUT_MS, STAGES, Stage, li
 from broker.common.settings.loading import load_settings
 from broker.common.settings.sections import HookSettings, NodeSettings, Settings
 from broker.wire.console_api import HookRun
-from broker.wire.metrics import Metric
+from broker.wire.monitoring.metrics import Metric
 from workers.renewal.hook import (
     EXIT_NOT_STARTED,
     HookCommand,

@@ -20,18 +20,18 @@ from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
 from broker.common.runtime.main import has_once_flag
 from broker.common.units import DAY_S
-from broker.wire import work as wire
 from broker.wire.base import Ack, Body, Reply
-from broker.wire.deployments import ServiceRenewals
-from broker.wire.enrollment import IssuedCertificateChain
-from broker.wire.guests import IssueServiceCertificate, RenewServiceBody
+from broker.wire.certificates.deployments import ServiceRenewals
+from broker.wire.certificates.guests import IssueServiceCertificate, RenewServiceBody
+from broker.wire.certificates.service_page import ServiceRenewalsView, TakeServiceRenewals
+from broker.wire.hosts.enrollment import IssuedCertificateChain
+from broker.wire.hosts.renewal import RenewalAnswer, RenewWithLease
 from broker.wire.mesh_api import RenewCertificateBody, ReportInstalledCertificateBody
 from broker.wire.node import Membership, NodeEndpoint
+from broker.wire.people.ssh import CertifySSHHost, SSHHostCertificate, SSHHostKeyBody
+from broker.wire.people.ssh_trust import UNCHECKED
+from broker.wire.processes import work as wire
 from broker.wire.reasons import Reason
-from broker.wire.renewal import RenewalAnswer, RenewWithLease
-from broker.wire.service_page import ServiceRenewalsView, TakeServiceRenewals
-from broker.wire.ssh import CertifySSHHost, SSHHostCertificate, SSHHostKeyBody
-from broker.wire.ssh_trust import UNCHECKED
 from workers.renewal import outcomes
 from workers.renewal.certificate_deployer import CertificateDeployer
 from workers.renewal.deployment import machine

@@ -5,8 +5,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from broker.common.certfiles.x509_fields import PARSE_ERRORS
-from broker.wire.renewal_proofs import build_rekey_proof_statement
-from broker.wire.signed_statements import CSROwnershipProof
+from broker.wire.cluster.signed_statements import CSROwnershipProof
+from broker.wire.hosts.renewal_proofs import build_rekey_proof_statement
 
 
 def sign_csr_ownership_proof(

@@ -8,7 +8,7 @@ when the result is submitted.
 from broker.common.clock import boottime_ms
 from broker.common.units import Millis
 from broker.wire.base import Ack
-from broker.wire.work import ExtendLease, Lease
+from broker.wire.processes.work import ExtendLease, Lease
 from workers.shared.loop import WorkerContext
 
 EXTEND_EVERY_MS = 20_000

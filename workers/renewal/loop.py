@@ -20,11 +20,11 @@ from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
-from broker.wire import work as wire
 from broker.wire.base import Ack, Event
 from broker.wire.events import CALockStateChanged, RoleChanged, WorkAvailable
 from broker.wire.ids import Service
 from broker.wire.node import Membership
+from broker.wire.processes import work as wire
 from workers.renewal.certificate_monitor_lock import CertificateMonitorLock
 from workers.renewal.outcomes import (
     POLL_INTERVAL_MS_MAX,

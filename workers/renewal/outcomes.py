@@ -7,11 +7,11 @@ import msgspec
 
 from broker.common.errors import NotPrimaryError
 from broker.common.text import replace_unprintable
-from broker.wire import work
+from broker.wire.certificates.deployments import DeploymentStep
 from broker.wire.console_api import HookRun
-from broker.wire.deployments import DeploymentStep
 from broker.wire.ids import ServedState, UnixSeconds
 from broker.wire.node import NodeEndpoint
+from broker.wire.processes import work
 
 if TYPE_CHECKING:  # importing it loads cryptography
     from workers.shared.certificates.versions import LiveCertificate

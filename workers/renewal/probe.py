@@ -19,7 +19,7 @@ from broker.common.clock import boottime_ms, wall_clock_s
 from broker.common.host.tls_probe import Refusals, fetch_presented_chains
 from broker.common.settings.probe_target import parse_tls_probe_target
 from broker.common.units import Millis, UnixSeconds
-from broker.wire.work import PresentedChain
+from broker.wire.processes.work import PresentedChain
 from workers.renewal import port_budget
 from workers.renewal.hook import HookProcessWaiter
 from workers.renewal.outcomes import ProbeResult, ServedCertificate, judge_served_certificates

@@ -23,8 +23,14 @@ from broker.common.host.openssh import SSHServer, SSHSetup, SSHStatus
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
 from broker.common.units import DAY_S, UnixSeconds, compute_backoff_ms, compute_due_time
-from broker.wire.ssh import SSHHostCertificate, SSHHostKeyBody, SSHTrustView
-from broker.wire.ssh_trust import ALLOW_MAX, UNCHECKED, AllowedRole, SSHAnchors, SSHHostReport
+from broker.wire.people.ssh import SSHHostCertificate, SSHHostKeyBody, SSHTrustView
+from broker.wire.people.ssh_trust import (
+    ALLOW_MAX,
+    UNCHECKED,
+    AllowedRole,
+    SSHAnchors,
+    SSHHostReport,
+)
 from workers.renewal.deployment import driver, machine
 from workers.renewal.deployment.records import (
     DeploymentHealth,

@@ -5,8 +5,8 @@ from functools import partial
 from broker.common.errors import MalformedMessageError
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
+from broker.wire.hosts.roster import InstallTrustBundle, TrustBundleInstalled
 from broker.wire.node import NodeEndpoint, NodeView
-from broker.wire.roster import InstallTrustBundle, TrustBundleInstalled
 from workers.roster_sync import peer_calls, polling
 from workers.shared.loop import IterationResult, WorkerContext
 from workers.shared.peers.parallel_calls import PeerSessionProtocol

@@ -26,9 +26,9 @@ from broker.common.runtime.files import (
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
 from broker.common.units import Millis, UnixSeconds
-from broker.wire import enrollment as wire
+from broker.wire.hosts import enrollment as wire
 from broker.wire.node import NodeEndpoint, NodeView
-from broker.wire.revocation_checks import (
+from broker.wire.revocation.checks import (
     HOLDERS_FILE,
     NO_HOLDERS,
     GetRevokedHolders,

@@ -8,7 +8,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from broker.wire import key_slots as wire
+from broker.wire.authority import key_slots as wire
 from broker.wire.base import Ack
 from broker.wire.node import NodeEndpoint, NodeView
 from workers.roster_sync.peer_calls import CallInterruptedError, PeerCaller, PeerCallError

@@ -14,10 +14,10 @@ from broker.common.errors import MeshError, StorageError
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
 from broker.wire.base import Event
+from broker.wire.cluster.replication import GetRosterSyncPlan, RosterSyncPlan
 from broker.wire.events import BundleChanged, CertificateChanged, RoleChanged, RosterSyncRequested
 from broker.wire.ids import Service
 from broker.wire.node import Membership, NodeView
-from broker.wire.replication import GetRosterSyncPlan, RosterSyncPlan
 from workers.roster_sync import polling
 from workers.roster_sync.bundle import BundleSyncTask
 from workers.roster_sync.crl import CRLSyncTask

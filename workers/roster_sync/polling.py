@@ -9,9 +9,9 @@ import msgspec
 from broker.common import errors
 from broker.common.display.formatting import format_count
 from broker.common.units import compute_backoff_ms
+from broker.wire.cluster.replication import JournalPageApplied
+from broker.wire.hosts.roster import SignedTrustBundle
 from broker.wire.node import NodeEndpoint, NodeView
-from broker.wire.replication import JournalPageApplied
-from broker.wire.roster import SignedTrustBundle
 
 BUNDLE_BYTES_MAX = 1_048_576
 """A bundle is normally a few kilobytes. Anything above this limit is not decoded."""

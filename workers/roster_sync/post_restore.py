@@ -15,9 +15,9 @@ from broker.common.errors import MalformedMessageError, MeshError, PeerUnreachab
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
 from broker.common.runtime.paths import Paths
-from broker.wire import backup
 from broker.wire.base import Ack
-from broker.wire.enrollment import PublicMeshInfoReply
+from broker.wire.cluster import backup
+from broker.wire.hosts.enrollment import PublicMeshInfoReply
 from broker.wire.json_files import decode_json
 from broker.wire.node import Membership, NodeEndpoint
 from workers.roster_sync.peer_calls import SHORT_TIMEOUT_MS

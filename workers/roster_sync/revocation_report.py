@@ -2,9 +2,9 @@
 
 from functools import partial
 
-from broker.wire import revocation_reports
 from broker.wire.base import Ack
 from broker.wire.node import NodeEndpoint
+from broker.wire.revocation import reports as revocation_reports
 from workers.roster_sync.peer_calls import LONG_TIMEOUT_MS, PeerCaller, PeerCallError
 from workers.shared.loop import WorkerContext
 from workers.shared.peers.parallel_calls import PeerSessionProtocol

@@ -11,8 +11,8 @@ from broker.common.clock import boottime_ms
 from broker.common.errors import MalformedMessageError
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
-from broker.wire import replication
 from broker.wire.base import Ack
+from broker.wire.cluster import replication
 from broker.wire.node import NodeEndpoint, NodeView
 from workers.roster_sync import peer_calls, polling
 from workers.roster_sync.bundle import LOG_TOPIC, BundleSyncTask

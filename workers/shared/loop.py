@@ -30,9 +30,9 @@ from broker.common.units import Millis, UnixSeconds, compute_backoff_ms
 from broker.wire.base import Event, Request
 from broker.wire.events import WorkAvailable
 from broker.wire.ids import Service
-from broker.wire.liveness import SILENCE_MS_MAX, WorkerHeartbeat
 from broker.wire.node import GetNode, NodeView
-from broker.wire.timer import INTERVAL_VARIABLE
+from broker.wire.processes.liveness import SILENCE_MS_MAX, WorkerHeartbeat
+from broker.wire.processes.timer import INTERVAL_VARIABLE
 
 STARTUP_JITTER_MS = 200
 """Maximum random delay before the first iteration, which staggers the workers of a node."""

@@ -21,8 +21,8 @@ from broker.common.duration import format_duration_floor
 from broker.common.errors import ConflictError, MalformedMessageError, PeerUnreachableError
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import OutboundSettings
-from broker.wire.login import REDIRECT_URI, LoginConfig
-from broker.wire.problems import Problem, ProblemCode
+from broker.wire.monitoring.problems import Problem, ProblemCode
+from broker.wire.people.login import REDIRECT_URI, LoginConfig
 from workers.shared.peers import external_post
 from workers.shared.peers.abortable_sockets import OpenSockets
 from workers.shared.peers.threaded_calls import ThreadedCalls

@@ -10,7 +10,7 @@ from broker.common.errors import ConflictError, NotFoundError, StorageError
 from broker.common.host import openssh
 from broker.common.host.openssh import SSHSetup
 from broker.common.runtime import locks
-from broker.wire.ssh import GetSSHTrust, SSHTrustView
+from broker.wire.people.ssh import GetSSHTrust, SSHTrustView
 from workers.shared.loop import WorkerContext
 
 

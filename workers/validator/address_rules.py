@@ -9,7 +9,7 @@ from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from typing import NamedTuple
 from urllib.parse import urljoin, urlsplit
 
-from broker.wire.challenges import Problem
+from broker.wire.certificates.challenges import Problem
 
 METADATA_ADDRESSES = frozenset(
     map(ip_address, ("fd00:ec2::254", "fd20:ce::254", "100.100.100.200", "192.0.0.192"))

@@ -22,7 +22,7 @@ from broker.common.settings.probe_target import (
     parse_tls_probe_target,
 )
 from broker.common.text import truncate
-from broker.wire.work import GuestProbeResult, PresentedChain, ProbeGuest
+from broker.wire.processes.work import GuestProbeResult, PresentedChain, ProbeGuest
 from workers.shared.peers.abortable_sockets import OpenSockets
 from workers.validator.address_rules import ChallengeError, get_address_rejection_reason
 from workers.validator.resolver import NameResolver

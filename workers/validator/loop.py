@@ -12,10 +12,10 @@ from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
-from broker.wire import work
 from broker.wire.base import Ack, Event
 from broker.wire.events import WorkAvailable
 from broker.wire.ids import Service
+from broker.wire.processes import work
 from workers.shared.loop import IterationResult, WorkerContext
 from workers.shared.peers.threaded_calls import ThreadedCalls
 from workers.validator.resolver import NameResolver

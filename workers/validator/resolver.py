@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from broker.common.settings.sections import Discovery
-from broker.wire.challenges import MDNS_SUFFIX
+from broker.wire.certificates.challenges import MDNS_SUFFIX
 from broker.wire.hostname import is_ip_address
 from workers.validator.address_rules import ChallengeError
 

@@ -18,9 +18,9 @@ from cryptography import x509
 from cryptography.x509.oid import ObjectIdentifier
 
 from broker.common.clock import boottime_ms
-from broker.wire.challenges import WILDCARD_PREFIX
-from broker.wire.key_authorization import encode_base64url
-from broker.wire.work import ChallengeValidationResult, ValidateChallenge
+from broker.wire.certificates.challenges import WILDCARD_PREFIX
+from broker.wire.certificates.key_authorization import encode_base64url
+from broker.wire.processes.work import ChallengeValidationResult, ValidateChallenge
 from workers.shared.peers.abortable_sockets import OpenSockets
 from workers.validator import address_rules
 from workers.validator.resolver import NameResolver

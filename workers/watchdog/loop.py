@@ -26,9 +26,9 @@ from broker.common.runtime.restart_backoff import STABLE_AFTER_MS, WAIT_MS_MAX, 
 from broker.common.runtime.signals import StopSignal
 from broker.common.units import Millis
 from broker.wire.events import RoleChanged, RosterSyncRequested, WorkAvailable
-from broker.wire.liveness import WorkerHeartbeat
 from broker.wire.messages import ReplyEnvelope
-from broker.wire.watchdog import (
+from broker.wire.processes.liveness import WorkerHeartbeat
+from broker.wire.processes.watchdog import (
     OverdueProcessesView,
     PendingProcessRestart,
     ReportProcesses,

@@ -11,7 +11,7 @@ import msgspec
 from broker.common.runtime.exit_history import ProcessExit
 from broker.common.runtime.restart_backoff import ProcessStartRecord
 from broker.common.units import Millis, UnixSeconds
-from broker.wire.watchdog import SupervisedProcessEntry
+from broker.wire.processes.watchdog import SupervisedProcessEntry
 from workers.watchdog import restart_rules
 
 UNKNOWN_EXIT = "exit status unknown"

@@ -15,8 +15,8 @@ import msgspec
 from msgspec.structs import replace
 
 from broker.common.units import Millis, compute_backoff_ms
-from broker.wire.failover import StepDown
-from broker.wire.watchdog import (
+from broker.wire.cluster.failover import StepDown
+from broker.wire.processes.watchdog import (
     KEY_HOLDER_GROUPS,
     ON_DEMAND_GROUPS,
     OverdueProcess,

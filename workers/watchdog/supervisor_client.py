@@ -9,7 +9,7 @@ from typing import Any
 
 from broker.common.errors import UnavailableError
 from broker.common.runtime import xmlrpc
-from broker.wire.watchdog import is_dormant
+from broker.wire.processes.watchdog import is_dormant
 from workers.watchdog.restart_rules import ProcessInfo
 
 CALL_S_MAX = 2.0

@@ -10,7 +10,7 @@ from broker.common.display.acme_address import DEFAULT_ACME_PORT
 from broker.common.display.dns_records import format_address_record
 from broker.common.host.addresses import normalize_ip, resolve_name
 from broker.common.settings.advertised_addresses import filter_ip_literals
-from broker.wire.acme import ACMEEndpointsView
+from broker.wire.certificates.acme import ACMEEndpointsView
 
 DNSProblem = tuple[str, str]
 """A problem and a hint for fixing it."""

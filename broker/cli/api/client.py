@@ -21,8 +21,8 @@ from broker.common import errors
 from broker.common.clock import boottime_ms
 from broker.wire import api, reasons
 from broker.wire.mesh_api import ProblemDocument
-from broker.wire.operator_names import OPERATOR_HEADER, validate_operator_name
-from broker.wire.problems import WARNING_HEADER
+from broker.wire.monitoring.problems import WARNING_HEADER
+from broker.wire.people.operator_names import OPERATOR_HEADER, validate_operator_name
 
 RESPONSE_BYTES_MAX = 16 * 1024 * 1024
 OK_STATUSES = range(200, 300)

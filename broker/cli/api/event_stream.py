@@ -15,7 +15,7 @@ from typing_extensions import override
 from broker.cli.api.client import OK_STATUSES, build_error_from_response, connect_unix_socket
 from broker.common.clock import boottime_ms
 from broker.common.errors import MalformedMessageError, MeshError
-from broker.wire.audit import AuditLogEntry
+from broker.wire.cluster.audit import AuditLogEntry
 
 READ_TIMEOUT_S = 30.0
 """The server sends an event or a keep-alive at least every ten seconds."""

@@ -2,9 +2,9 @@
 
 from broker.cli.api.client import APIClient
 from broker.common.errors import MeshError
-from broker.wire.access import AccessKind
 from broker.wire.api import APIRequest, R
-from broker.wire.enforcement import ListAccess
+from broker.wire.people.access import AccessKind
+from broker.wire.revocation.enforcement import ListAccess
 
 
 class OlderPrimary:

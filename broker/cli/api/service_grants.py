@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from broker.cli.api.client import APIClient, quote_path_segment
 from broker.common.deploy.service import ServiceDescription
 from broker.common.errors import MalformedMessageError, MeshError, NotFoundError, NotPrimaryError
-from broker.wire import guests as wire
-from broker.wire.deployments import Deployment, DeploymentsView
+from broker.wire.certificates import guests as wire
+from broker.wire.certificates.deployments import Deployment, DeploymentsView
 
 R = TypeVar("R")
 

@@ -8,11 +8,11 @@ from broker.cli.context import CLIContext
 from broker.cli.options import CommandGroup, pass_session
 from broker.cli.terminal.json_output import to_json_value
 from broker.common.errors import MeshError, NotPrimaryError
-from broker.wire import access as wire
 from broker.wire.api import APIRequest
 from broker.wire.base import Reply
-from broker.wire.enforcement import ListAccess
+from broker.wire.people import access as wire
 from broker.wire.reasons import Reason
+from broker.wire.revocation.enforcement import ListAccess
 
 R = TypeVar("R", bound=Reply)
 

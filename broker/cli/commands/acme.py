@@ -17,9 +17,9 @@ from broker.common.display.acme_address import DEFAULT_ACME_PORT, get_ca_address
 from broker.common.errors import MeshError
 from broker.common.runtime.exit_codes import Exit
 from broker.common.settings.advertised_addresses import split_host_and_port
-from broker.wire.acme import ACMEEndpointsView, GetACMEEndpoints
-from broker.wire.login import GetLogin
-from broker.wire.problems import ProblemCode
+from broker.wire.certificates.acme import ACMEEndpointsView, GetACMEEndpoints
+from broker.wire.monitoring.problems import ProblemCode
+from broker.wire.people.login import GetLogin
 
 OPEN_TIMEOUT_MS = 10_000
 

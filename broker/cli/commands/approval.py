@@ -17,7 +17,7 @@ from broker.common.display import wildcards
 from broker.common.display.formatting import group_digits, short_id
 from broker.common.duration import format_age, format_due_in
 from broker.common.errors import ConflictError, NotFoundError
-from broker.wire.approval import (
+from broker.wire.hosts.approval import (
     SERVICE_METHOD,
     ApprovalListView,
     DecideApproval,

@@ -26,11 +26,11 @@ from broker.common.duration import Duration, format_due_in
 from broker.common.errors import NotFoundError
 from broker.common.runtime.exit_codes import Exit
 from broker.common.settings.advertised_addresses import join_host_port, split_host_and_port
-from broker.wire import dashboard as wire
-from broker.wire.acme import ACMEEndpointsView, GetACMEEndpoints
+from broker.wire.certificates.acme import ACMEEndpointsView, GetACMEEndpoints
 from broker.wire.console_api import DEFAULT_DASHBOARD_HTTPS_PORT
 from broker.wire.ids import Scope
-from broker.wire.problems import ProblemCode
+from broker.wire.monitoring.problems import ProblemCode
+from broker.wire.people import dashboard as wire
 
 OPEN_TIMEOUT_MS = 10_000
 GRANT_EXAMPLE = "dashboard grant PERSON --scope admin"

@@ -21,7 +21,7 @@ from broker.common.display.formatting import format_count
 from broker.common.errors import MeshError, NoMeshError
 from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.files import ensure_private_directory
-from broker.wire.problems import ProblemCode
+from broker.wire.monitoring.problems import ProblemCode
 
 NAME_COLUMN_WIDTH = 16
 """Fixed width of the check name column, so that each result can be printed as it arrives."""

@@ -12,7 +12,7 @@ from broker.cli.terminal.prompt import read_secret_from_file_or_stdin
 from broker.common.duration import format_duration
 from broker.common.errors import BadCredentialError
 from broker.common.text import remove_whitespace
-from broker.wire.enrollment import (
+from broker.wire.hosts.enrollment import (
     EnrollmentView,
     FinishTOTPRotation,
     GetEnrollmentStatus,
@@ -20,7 +20,7 @@ from broker.wire.enrollment import (
     StartTOTPRotation,
     TOTPRotationView,
 )
-from broker.wire.problems import ProblemCode
+from broker.wire.monitoring.problems import ProblemCode
 
 MAX_CODE_ATTEMPTS = 3
 CODE_LENGTH_MIN = 6

@@ -14,7 +14,7 @@ from broker.common.clock import boottime_ms
 from broker.common.display.audit_text import describe_audit_entry
 from broker.common.display.formatting import format_rfc3339
 from broker.common.errors import ErrorCode, MeshError
-from broker.wire.audit import AuditLogEntry, AuditView
+from broker.wire.cluster.audit import AuditLogEntry, AuditView
 from broker.wire.node import StatusView
 
 RECONNECT_DELAY_MS = 1000

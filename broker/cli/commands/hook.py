@@ -31,7 +31,7 @@ from broker.common.settings.hooks import RELOAD_EVENTS, HookEvent
 from broker.common.settings.hooks import get_default_hook_events as usual_events
 from broker.common.settings.sections import HookSettings, Settings
 from broker.wire.console_api import HookRun, HookRunsView, HooksView, HookTestResult
-from broker.wire.problems import ProblemCode
+from broker.wire.monitoring.problems import ProblemCode
 
 RENEWAL_MODULE = "workers.renewal"
 EXIT_UNKNOWN_HOOK = 2

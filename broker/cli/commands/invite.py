@@ -25,17 +25,17 @@ from broker.common.duration import Duration, format_due_in
 from broker.common.errors import ConflictError, MeshError, NotFoundError
 from broker.common.host.addresses import LOOPBACK, is_local_address
 from broker.common.settings.advertised_addresses import split_host_and_port
+from broker.wire.authority.policy import PATTERNS_MAX
 from broker.wire.console_api import INVITE_TTL_S_MAX, CreateInviteBody, InviteCreated
-from broker.wire.enrollment import (
+from broker.wire.hosts.enrollment import (
     InviteListView,
     InviteRevocation,
     RevokeInvite,
     RevokeInviteWithMembers,
 )
-from broker.wire.invite import USES_MAX, is_pattern
+from broker.wire.hosts.invite import USES_MAX, is_pattern
+from broker.wire.monitoring.problems import ProblemCode
 from broker.wire.node import GetNode
-from broker.wire.policy import PATTERNS_MAX
-from broker.wire.problems import ProblemCode
 
 ID_LENGTH = 64
 """Length of a full invite ID, which is longer than any host name without a dot.

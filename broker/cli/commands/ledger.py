@@ -14,9 +14,12 @@ from broker.cli.terminal.json_output import to_json_value
 from broker.common.errors import MeshError
 from broker.common.runtime.exit_codes import Exit
 from broker.common.settings.validation import validate_database_url
-from broker.wire.cross_sign_and_migrate import LedgerMigrationParams, LedgerMigrationResult
-from broker.wire.failover import ListStandbys
-from broker.wire.problems import ProblemCode
+from broker.wire.authority.cross_sign_and_migrate import (
+    LedgerMigrationParams,
+    LedgerMigrationResult,
+)
+from broker.wire.cluster.failover import ListStandbys
+from broker.wire.monitoring.problems import ProblemCode
 
 FILE_DESTINATION = "file"
 

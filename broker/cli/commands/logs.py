@@ -18,7 +18,7 @@ from broker.cli.context import CLIContext
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.common.errors import NotFoundError, StorageError
 from broker.common.runtime.parent_death import die_with_parent
-from broker.wire.problems import ProblemCode
+from broker.wire.monitoring.problems import ProblemCode
 
 LEVELS = ("debug", "info", "warning", "error")
 READ_BYTES_MAX = 8 << 20

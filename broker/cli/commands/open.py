@@ -15,10 +15,11 @@ from broker.cli.terminal.json_output import to_json_value
 from broker.common import rehearsal
 from broker.common.duration import format_duration
 from broker.common.errors import MeshError
-from broker.wire import console_api, operator_names
+from broker.wire import console_api
+from broker.wire.authority.policy import GetPolicy
 from broker.wire.ids import Scope
-from broker.wire.policy import GetPolicy
-from broker.wire.problems import ProblemCode
+from broker.wire.monitoring.problems import ProblemCode
+from broker.wire.people import operator_names
 
 SCOPES: tuple[Scope, ...] = get_args(Scope)
 

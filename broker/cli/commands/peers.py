@@ -8,8 +8,8 @@ import click
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.json_output import to_json_value
-from broker.wire.failover_probes import DiscoveredMDNSService, ListPeers, PeerProbeResult
-from broker.wire.signed_statements import KeyHolderRoleReport
+from broker.wire.cluster.failover_probes import DiscoveredMDNSService, ListPeers, PeerProbeResult
+from broker.wire.cluster.signed_statements import KeyHolderRoleReport
 
 PROBE_HEADINGS = ("HOST", "ADDRESS", "ROLE", "STATE", "TERM", "ROW")
 DISCOVERED_HEADINGS = ("SERVICE", "ADDRESS", "ROLE", "TERM")

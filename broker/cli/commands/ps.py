@@ -16,9 +16,9 @@ from broker.common.display import vocabulary
 from broker.common.duration import format_age, format_duration
 from broker.common.errors import ForbiddenError, MeshError
 from broker.common.runtime.exit_codes import Exit
+from broker.wire.monitoring.problems import ProblemCode
 from broker.wire.node import ListWorkers, WorkersView, WorkerView
-from broker.wire.problems import ProblemCode
-from broker.wire.watchdog import SupervisedProcessEntry
+from broker.wire.processes.watchdog import SupervisedProcessEntry
 
 HEADINGS = (
     "PROCESS",

@@ -11,7 +11,7 @@ from broker.common.duration import format_duration
 from broker.common.errors import UnavailableError
 from broker.common.runtime.exit_codes import Exit
 from broker.common.settings.loading import load_layers
-from broker.wire.problems import ProblemCode
+from broker.wire.monitoring.problems import ProblemCode
 
 
 @click.command(cls=CommandWithGlobalOptions, name="reload")

@@ -16,7 +16,7 @@ from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.heap_sharing import HeapSharing
 from broker.common.runtime.unsafe_dirs import reject_dirs_other_users_could_create
 from broker.common.settings.loading import load_layers
-from broker.wire.problems import ProblemCode
+from broker.wire.monitoring.problems import ProblemCode
 
 
 @click.command(cls=CommandWithGlobalOptions)

@@ -15,8 +15,8 @@ from broker.cli.terminal.output import Screen
 from broker.common.clock import wall_clock_s
 from broker.common.display.formatting import format_rfc3339, short_id
 from broker.common.duration import format_age
-from broker.wire import failover
-from broker.wire.facts_failover import (
+from broker.wire.cluster import failover
+from broker.wire.journal.records.failover import (
     GAP_RULES,
     RESTORED_SERVICE_RULE,
     THEFT_RULE,

@@ -34,7 +34,7 @@ from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.files import ensure_private_directory
 from broker.common.runtime.paths import resolve_node_paths
 from broker.common.settings.sections import Settings
-from broker.wire.problems import ProblemCode
+from broker.wire.monitoring.problems import ProblemCode
 
 CONVERTERS = (conversion.convert_hooks, convert_services, convert_ssh)
 LINGER_HINT = (

@@ -23,8 +23,8 @@ from broker.common.errors import ConflictError, MeshError, NotPrimaryError
 from broker.common.runtime.exit_codes import Exit
 from broker.common.settings.loading import load_layers
 from broker.common.settings.shared import FEATURES
-from broker.wire.backup_copies import GetBackupCopies
-from broker.wire.failover import (
+from broker.wire.cluster.backup_copies import GetBackupCopies
+from broker.wire.cluster.failover import (
     ListStandbys,
     NominateStandby,
     PromoteNode,
@@ -35,8 +35,8 @@ from broker.wire.failover import (
     StepDown,
     TriggerRosterSync,
 )
+from broker.wire.monitoring.problems import Problem, ProblemCode, list_texts
 from broker.wire.node import GetNode, NodeView, StatusView
-from broker.wire.problems import Problem, ProblemCode, list_texts
 
 ROLE_CHANGE_TIMEOUT_MS = 20_000
 """Longer than the admin API's broker timeout, so that its error message reaches the user."""

@@ -15,7 +15,7 @@ from broker.cli.service import control
 from broker.cli.terminal import prompt
 from broker.common.errors import ConflictError, MeshError
 from broker.common.runtime.exit_codes import Exit
-from broker.wire.problems import ProblemCode
+from broker.wire.monitoring.problems import ProblemCode
 
 QUESTION = "Start the node now?"
 UNEXPECTED_TIMEOUT_S = 10

@@ -21,8 +21,8 @@ from broker.common.errors import ConflictError, MeshError, SettingsError
 from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.paths import Paths
 from broker.common.runtime.unsafe_dirs import reject_dirs_other_users_could_create
-from broker.wire.problems import Problem, ProblemCode, list_texts
-from broker.wire.timer import INTERVAL_S_MAX, SyncParameters, SyncResult
+from broker.wire.monitoring.problems import Problem, ProblemCode, list_texts
+from broker.wire.processes.timer import INTERVAL_S_MAX, SyncParameters, SyncResult
 
 
 @click.command(cls=CommandWithGlobalOptions)

@@ -16,7 +16,7 @@ from broker.common.display.formatting import format_rfc3339, short_id
 from broker.common.duration import Duration, format_due_in
 from broker.common.errors import ConflictError, NotFoundError
 from broker.wire.ids import Scope
-from broker.wire.tokens import CreateAPITokenBody, ListTokens, RevokeToken, TokenCreated
+from broker.wire.people.tokens import CreateAPITokenBody, ListTokens, RevokeToken, TokenCreated
 
 SCOPES: tuple[Scope, ...] = get_args(Scope)
 

@@ -36,8 +36,8 @@ from broker.common.runtime.process_handle import ProcessHandle
 from broker.common.runtime.restart_backoff import ProcessStartHistory
 from broker.common.runtime.unsafe_dirs import reject_dirs_other_users_could_create
 from broker.common.text import abbreviate_list
-from broker.wire.problems import ProblemCode
-from broker.wire.watchdog import get_service_names_for_process_groups
+from broker.wire.monitoring.problems import ProblemCode
+from broker.wire.processes.watchdog import get_service_names_for_process_groups
 
 STOP_TIMEOUT_MS = 60_000
 

@@ -11,8 +11,8 @@ from broker.cli.terminal.json_output import to_json_value
 from broker.common.display.formatting import format_rfc3339
 from broker.common.duration import Duration
 from broker.common.runtime.exit_codes import Exit
-from broker.wire import remote_workers
 from broker.wire.node import GetNode
+from broker.wire.processes import remote_workers
 
 KEY_PREFIX_LENGTH = 16
 

@@ -10,7 +10,7 @@ from broker.cli.node.readiness import accepts_tcp_connections, is_mesh_port_reac
 from broker.common.errors import MeshError
 from broker.common.settings.advertised_addresses import join_host_port
 from broker.common.text import abbreviate_list
-from broker.wire.acme import ACMEEndpointsView, GetACMEEndpoints
+from broker.wire.certificates.acme import ACMEEndpointsView, GetACMEEndpoints
 from broker.wire.node import NodeEndpoint
 
 NAME = "acme"

@@ -14,7 +14,7 @@ from broker.common.certfiles.x509_fields import PARSE_ERRORS
 from broker.common.display import thresholds
 from broker.common.duration import format_time_left
 from broker.common.errors import MeshError
-from broker.wire.authority import GetCAInfo
+from broker.wire.authority.ca import GetCAInfo
 
 NAME = "CA"
 

@@ -12,7 +12,7 @@ from broker.common.certfiles.x509_fields import PARSE_ERRORS
 from broker.common.display.formatting import format_expiry
 from broker.common.duration import format_age, format_duration
 from broker.common.units import UnixSeconds
-from broker.wire.expiry_dates import CRL_PARTS, ExpiryDates, find_earliest_expiry
+from broker.wire.certificates.expiry_dates import CRL_PARTS, ExpiryDates, find_earliest_expiry
 
 NAME = "survival"
 _CRL_PEM_FOOTER = b"-----END X509 CRL-----"

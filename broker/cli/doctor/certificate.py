@@ -20,8 +20,8 @@ from broker.cli.node import certificates
 from broker.common.certfiles.x509_fields import PARSE_ERRORS
 from broker.common.display.formatting import short_serial
 from broker.common.duration import format_duration, format_time_left
+from broker.wire.monitoring.problems import HealthProblem
 from broker.wire.node import Membership
-from broker.wire.problems import HealthProblem
 
 NAME = "certificate"
 

@@ -13,9 +13,9 @@ from broker.common.display.rejoin_hint import describe_rejection, format_rejoin_
 from broker.common.errors import MeshError
 from broker.common.settings.advertised_addresses import join_host_port
 from broker.common.text import abbreviate_list
-from broker.wire.failover_probes import ListPeers, PeersView
+from broker.wire.cluster.failover_probes import ListPeers, PeersView
+from broker.wire.monitoring.problems import ProblemCode
 from broker.wire.node import NodeEndpoint, StatusView
-from broker.wire.problems import ProblemCode
 
 MESH = "mesh"
 STANDBY = "standby"

@@ -7,7 +7,7 @@ from broker.cli.doctor.finding import Finding
 from broker.cli.terminal.check_output import State
 from broker.common.display import health
 from broker.common.display.dns_records import OMITS_STANDBY
-from broker.wire.problems import Action, HealthProblem, ProblemCode
+from broker.wire.monitoring.problems import Action, HealthProblem, ProblemCode
 
 NAME = "health"
 CHECK_BY_CODE: dict[str, str] = {

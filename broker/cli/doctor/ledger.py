@@ -8,7 +8,7 @@ from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
 from broker.cli.node.subprocesses import HelperProcessErrorOutput, run_python_module_in_subprocess
 from broker.common.errors import ErrorCode
-from broker.wire.audit import AuditVerificationResult
+from broker.wire.cluster.audit import AuditVerificationResult
 
 NAME = "ledger"
 HINT = "run certmesh down, then restore a backup (see docs/guides/recover.md)"

@@ -16,7 +16,7 @@ from broker.cli.terminal.check_output import State
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.common.settings.sections import HookSettings
 from broker.wire.console_api import CRLProbeReport, CRLProbeResult, CRLState
-from broker.wire.renewal import CRL_REISSUE_BITS
+from broker.wire.hosts.renewal import CRL_REISSUE_BITS
 
 NAME = "revocation"
 PROGRAM = "workers.renewal"

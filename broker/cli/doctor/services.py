@@ -24,7 +24,7 @@ from broker.common.errors import MalformedMessageError, PeerUnreachableError
 from broker.common.host import service_files
 from broker.common.runtime import process_handle
 from broker.common.settings.probe_target import parse_tls_probe_target
-from broker.wire.problems import ProblemCode
+from broker.wire.monitoring.problems import ProblemCode
 
 NAME = "served"
 CONNECT_TIMEOUT_S = 3.0

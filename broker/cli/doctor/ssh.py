@@ -13,7 +13,7 @@ from broker.cli.ssh import client, config, server
 from broker.common.errors import ConflictError
 from broker.common.host import openssh, sshd, sshd_usage
 from broker.common.host.openssh import SSHServer, SSHSetup
-from broker.wire.ssh import GetSSHTrust
+from broker.wire.people.ssh import GetSSHTrust
 
 NAME = "ssh"
 

@@ -3,9 +3,9 @@
 from urllib.parse import urlsplit
 
 from broker.cli.context import CLIContext
-from broker.wire.enrollment import CRLS_BYTES_MAX, CACertificatesAndCRLsReply
-from broker.wire.policy import normalize_crl_url
-from broker.wire.problems import ProblemCode
+from broker.wire.authority.policy import normalize_crl_url
+from broker.wire.hosts.enrollment import CRLS_BYTES_MAX, CACertificatesAndCRLsReply
+from broker.wire.monitoring.problems import ProblemCode
 
 FETCH_TIMEOUT_S = 5
 

@@ -16,8 +16,8 @@ from broker.cli.user_files import check_new_file_can_be_created, switch_to_user_
 from broker.common.errors import FileRejectedError, StorageError
 from broker.common.runtime.files import create_and_fsync_file
 from broker.common.runtime.paths import Paths
+from broker.wire.authority.cross_sign_and_migrate import CrossSignCSRParams, CrossSignCSRResult
 from broker.wire.base import RedactedRepr
-from broker.wire.cross_sign_and_migrate import CrossSignCSRParams, CrossSignCSRResult
 
 if TYPE_CHECKING:
     from broker.common.certfiles.contents import PKIFileContents

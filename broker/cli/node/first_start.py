@@ -21,7 +21,7 @@ from broker.common.clock import boottime_ms
 from broker.common.errors import MeshError
 from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.signals import StopSignal
-from broker.wire.problems import ProblemCode
+from broker.wire.monitoring.problems import ProblemCode
 
 INVITE_FILE_VARIABLE = "CERTMESH_INVITE_FILE"
 POLL_INTERVAL_MS = 250

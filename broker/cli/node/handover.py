@@ -8,11 +8,11 @@ from broker.cli.api.client import APIClient
 from broker.cli.context import CLIContext
 from broker.cli.node import primary_change_messages
 from broker.common.errors import MeshError
-from broker.wire.authority import GetCAInfo
-from broker.wire.failover import StepDown
-from broker.wire.key_slots import UNATTENDED_SLOT_KINDS
+from broker.wire.authority.ca import GetCAInfo
+from broker.wire.authority.key_slots import UNATTENDED_SLOT_KINDS
+from broker.wire.cluster.failover import StepDown
+from broker.wire.monitoring.problems import ProblemCode
 from broker.wire.node import StatusView
-from broker.wire.problems import ProblemCode
 
 STATUS_PATH = "/v1/status?limit=1"
 

@@ -14,7 +14,7 @@ from broker.cli.node.home import SettingValues, parse_setting_options
 from broker.cli.terminal.arguments import HOST
 from broker.common.host import container
 from broker.common.settings.advertised_addresses import WILDCARD_ADDRESSES, join_host_port
-from broker.wire.problems import ProblemCode
+from broker.wire.monitoring.problems import ProblemCode
 
 ENROLL_PORT = 7642
 MESH_PORT = 7643

@@ -5,7 +5,7 @@ from broker.cli.context import CLIContext
 from broker.cli.node.readiness import is_mesh_port_reachable
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.common.errors import MeshError
-from broker.wire.failover import ListStandbys
+from broker.wire.cluster.failover import ListStandbys
 from broker.wire.node import GetNode
 
 TAKEOVER_TIMEOUT_MS = 8_000

@@ -14,7 +14,7 @@ from broker.common.runtime.restart_backoff import ProcessStartHistory
 from broker.common.runtime.watchdog_state import RestartCount, read_restart_counts
 from broker.common.units import UnixSeconds
 from broker.wire.node import WorkersView, WorkerView, build_unregistered_worker_view
-from broker.wire.watchdog import SupervisedProcessEntry
+from broker.wire.processes.watchdog import SupervisedProcessEntry
 
 BROKER = "broker"
 WAITING = "BACKOFF"

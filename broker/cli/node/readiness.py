@@ -14,7 +14,7 @@ from broker.common.settings.advertised_addresses import WILDCARD_ADDRESSES, join
 from broker.common.settings.sections import Settings
 from broker.wire.ids import Service
 from broker.wire.node import GetNode, ListWorkers, NodeEndpoint, NodeView, WorkerView
-from broker.wire.watchdog import KEY_HOLDER_GROUPS
+from broker.wire.processes.watchdog import KEY_HOLDER_GROUPS
 
 CONNECT_TIMEOUT_S = 1.0
 CONFIG_ERROR_STATUS = 78

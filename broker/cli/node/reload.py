@@ -14,12 +14,12 @@ from broker.cli.terminal.prompt import ask_yes_no
 from broker.common.clock import boottime_ms
 from broker.common.errors import ConflictError, MeshError
 from broker.common.units import Millis
-from broker.wire.authority import GetCAInfo
+from broker.wire.authority.ca import GetCAInfo
+from broker.wire.authority.key_slots import UNATTENDED_SLOT_KINDS
 from broker.wire.ids import Service
-from broker.wire.key_slots import UNATTENDED_SLOT_KINDS
-from broker.wire.problems import ProblemCode
-from broker.wire.sharing import GetSharedSettings, ReloadSettings
-from broker.wire.watchdog import get_service_names_for_process_groups
+from broker.wire.monitoring.problems import ProblemCode
+from broker.wire.monitoring.sharing import GetSharedSettings, ReloadSettings
+from broker.wire.processes.watchdog import get_service_names_for_process_groups
 
 RELOAD_TIMEOUT_MS = 120_000
 OPTIONAL_SERVICES = (Service.ACME, Service.NOTIFY)

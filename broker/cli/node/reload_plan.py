@@ -31,7 +31,7 @@ from broker.common.settings.sections import Settings
 from broker.common.units import Millis
 from broker.wire.ids import Service
 from broker.wire.node import ListWorkers
-from broker.wire.watchdog import KEY_HOLDER_GROUPS, ON_DEMAND_GROUPS
+from broker.wire.processes.watchdog import KEY_HOLDER_GROUPS, ON_DEMAND_GROUPS
 
 BROKER = "broker"
 COMMON_SECTIONS = frozenset({"node", "log"})

@@ -5,8 +5,8 @@ from contextlib import suppress
 from broker.cli.context import CLIContext
 from broker.common.display.rejoin_hint import describe_rejection
 from broker.common.errors import MeshError
+from broker.wire.monitoring.problems import ProblemCode
 from broker.wire.node import GetNode
-from broker.wire.problems import ProblemCode
 
 
 def warn_if_outdated(ctx: CLIContext) -> None:

@@ -27,7 +27,7 @@ from broker.common.runtime import locks
 from broker.common.runtime.paths import resolve_node_paths
 from broker.common.settings import loading
 from broker.common.settings.sections import Settings
-from broker.wire.problems import ProblemCode
+from broker.wire.monitoring.problems import ProblemCode
 
 
 class SettingsChange(msgspec.Struct, frozen=True):

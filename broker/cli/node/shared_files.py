@@ -8,7 +8,7 @@ from broker.common.errors import SettingsError
 from broker.common.runtime.secret_file import SECRET_BYTES_MAX
 from broker.common.settings import shared
 from broker.common.text import EncodingError, decode_text
-from broker.wire.sharing import FILE_BYTES_MAX, FeatureChange
+from broker.wire.monitoring.sharing import FILE_BYTES_MAX, FeatureChange
 
 
 def build_change(

@@ -25,8 +25,8 @@ from broker.common.errors import (
 )
 from broker.common.settings import loading, shared
 from broker.common.settings.advertised_addresses import join_host_port, split_host_and_port
-from broker.wire.problems import ProblemCode
-from broker.wire.sharing import (
+from broker.wire.monitoring.problems import ProblemCode
+from broker.wire.monitoring.sharing import (
     FeatureChange,
     GetSharedSettings,
     ReloadSettings,

@@ -23,7 +23,11 @@ from broker.common.runtime import heap_sharing, xmlrpc
 from broker.common.runtime.paths import Paths
 from broker.common.runtime.process_handle import ProcessHandle
 from broker.common.runtime.restart_backoff import ProcessStartHistory
-from broker.wire.watchdog import KEY_HOLDER_GROUPS, get_service_name_for_process_group, is_dormant
+from broker.wire.processes.watchdog import (
+    KEY_HOLDER_GROUPS,
+    get_service_name_for_process_group,
+    is_dormant,
+)
 
 RPC_TIMEOUT_S = 5.0
 STOP_TIMEOUT_S = 60.0

@@ -19,7 +19,7 @@ from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
 from broker.common.settings.users import get_account_name_for_program
 from broker.wire.ids import Service
-from broker.wire.watchdog import (
+from broker.wire.processes.watchdog import (
     EXTRA_GROUP_SUFFIX,
     ON_DEMAND_GROUPS,
     get_service_name_for_process_group,

@@ -24,7 +24,7 @@ from broker.common.clock import boottime_ms
 from broker.common.errors import ConflictError, DeadlineError, InternalError
 from broker.common.runtime.files import FILE_MODE, write_atomic
 from broker.common.runtime.paths import Paths
-from broker.wire.timer import API_REQUEST_FILE, RUN_VARIABLE, SyncParameters, SyncResult
+from broker.wire.processes.timer import API_REQUEST_FILE, RUN_VARIABLE, SyncParameters, SyncResult
 
 MODULE = "workers.shared.supervisord.timer_run"
 COMMANDS_THAT_START_THE_NODE = frozenset({"status", "doctor", "cert", "hook", "ssh"})

@@ -1,8 +1,8 @@
 """After a revocation, report which of the nodes that run the revocation check have the CRL."""
 
 from broker.cli.context import CLIContext
-from broker.wire.enforcement import CheckReach
-from broker.wire.problems import ProblemCode
+from broker.wire.monitoring.problems import ProblemCode
+from broker.wire.revocation.enforcement import CheckReach
 
 WAIT_MS = 20_000
 """A node learns of a revocation with its next heartbeat, and then fetches the CRL."""

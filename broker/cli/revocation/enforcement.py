@@ -19,12 +19,12 @@ from broker.common.display import renamed_commands, revocation_report
 from broker.common.display.formatting import format_count, format_date
 from broker.common.errors import DeadlineError, MeshError, NotFoundError
 from broker.common.text import abbreviate_list
-from broker.wire import enforcement as wire
-from broker.wire.dashboard import ListDashboardGrants
-from broker.wire.inventory import HolderKind
-from broker.wire.problems import ProblemCode
+from broker.wire.certificates.inventory import HolderKind
+from broker.wire.monitoring.problems import ProblemCode
+from broker.wire.people.dashboard import ListDashboardGrants
 from broker.wire.reasons import Reason
-from broker.wire.revocation_checks import ListCheckingNodes
+from broker.wire.revocation import enforcement as wire
+from broker.wire.revocation.checks import ListCheckingNodes
 
 Verifier = Literal["nodes", "key_holders", "proxies", "ssh", "ssh_clients"]
 NODES_WAIT_MS = 4_000

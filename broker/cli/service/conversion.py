@@ -1,9 +1,9 @@
 """Keep a node's hooks and SSH setup working when it moves into the system unit.
 
 The unit runs the node as an unprivileged user in a sandbox. Each `Converter` examines
-one kind of item, changes nothing, and yields the steps that adapt it, or an `Obstacle`. A single
-obstacle refuses the installation. The steps run as root, after the account exists and before it
-owns the home.
+one kind of item, changes nothing, and yields the steps that adapt it, or a `ConversionBlocker`.
+A single blocker refuses the installation. The steps run as root, after the account exists and
+before it owns the home.
 
 The settings of a node that was not root may have been written by an attacker, so they never lead
 to a new permission.
@@ -49,7 +49,7 @@ class UnitConversion(msgspec.Struct, frozen=True):
     unprivileged_hooks: bool
 
 
-class Obstacle(msgspec.Struct, frozen=True):
+class ConversionBlocker(msgspec.Struct, frozen=True):
     """An item that would stop working, and what the operator can do about it."""
 
     item: str
@@ -57,7 +57,7 @@ class Obstacle(msgspec.Struct, frozen=True):
     hint: str
 
 
-Converter = Callable[[UnitConversion], Iterator[UndoableStep | Obstacle]]
+Converter = Callable[[UnitConversion], Iterator[UndoableStep | ConversionBlocker]]
 
 
 def plan(
@@ -77,17 +77,17 @@ def plan(
         return []
     move = UnitConversion(ctx, unit, owner.uid == ROOT, unprivileged_hooks)
     results = [result for convert in converters for result in convert(move)]
-    if obstacles := [result for result in results if isinstance(result, Obstacle)]:
+    if blockers := [result for result in results if isinstance(result, ConversionBlocker)]:
         raise ConflictError(
             f"{unit.name} runs the node as the user {ACCOUNT} in a sandbox, where the following "
             "would stop working; nothing was changed\n"
-            + "\n".join(f"{each.item}: {each.reason}" for each in obstacles),
-            hint="\n".join(f"{each.item}: {each.hint}" for each in obstacles),
+            + "\n".join(f"{each.item}: {each.reason}" for each in blockers),
+            hint="\n".join(f"{each.item}: {each.hint}" for each in blockers),
         )
     return [result for result in results if isinstance(result, UndoableStep)]
 
 
-def convert_hooks(move: UnitConversion) -> Iterator[UndoableStep | Obstacle]:
+def convert_hooks(move: UnitConversion) -> Iterator[UndoableStep | ConversionBlocker]:
     """Give systemctl hooks a polkit rule, and check that the other hooks can still run."""
     for hook in move.ctx.settings.hook:
         command = strip_sudo(hook.command)
@@ -103,23 +103,23 @@ def convert_hooks(move: UnitConversion) -> Iterator[UndoableStep | Obstacle]:
 
 def _convert_hook_without_grant(
     move: UnitConversion, hook: HookSettings
-) -> Iterator[UndoableStep | Obstacle]:
+) -> Iterator[UndoableStep | ConversionBlocker]:
     ctx = move.ctx
     item = f"hook {hook.name}"
     user = hook.user or ctx.settings.node.hook_user
     loses_user = move.from_root and user not in {"", "nobody", ACCOUNT}
     if loses_user and not move.unprivileged_hooks:
         advice = f"{UNPRIVILEGED_ADVICE} {hook_problems.format_unit_advice(ctx, hook)}"
-        yield Obstacle(item, f"it runs as {user}", advice)
+        yield ConversionBlocker(item, f"it runs as {user}", advice)
     elif problem := find_program_problem(move, hook):
-        yield Obstacle(item, problem.reason, problem.hint)
+        yield ConversionBlocker(item, problem.reason, problem.hint)
     elif move.from_root and hook.user:
         yield _build_edit_hook_step(ctx, hook.name, hook.command)
     elif move.from_root:
         yield _describe_new_user(item)
 
 
-def _convert_hook_files(move: UnitConversion) -> Iterator[UndoableStep | Obstacle]:
+def _convert_hook_files(move: UnitConversion) -> Iterator[UndoableStep | ConversionBlocker]:
     for stage in STAGES if move.from_root else ():
         for name, file in list_hook_executables(move.ctx.home, stage):
             if move.unprivileged_hooks:
@@ -130,7 +130,7 @@ def _convert_hook_files(move: UnitConversion) -> Iterator[UndoableStep | Obstacl
                 f"{UNPRIVILEGED_ADVICE} move {file} to /usr/local/sbin, run it from a systemd unit "
                 f"({hook_problems.GUIDE}), then: {add}"
             )
-            yield Obstacle(f"hook {name}", "it runs as root", advice)
+            yield ConversionBlocker(f"hook {name}", "it runs as root", advice)
 
 
 def strip_sudo(command: tuple[str, ...]) -> tuple[str, ...]:
@@ -180,12 +180,12 @@ def _build_edit_hook_step(ctx: CLIContext, name: str, command: tuple[str, ...]) 
 
 def build_grant_step(
     ctx: CLIContext, item: str, rule: str, grant: polkit.PolkitGrant
-) -> UndoableStep | Obstacle:
-    """Return the step that writes the polkit rule named `rule`, or an obstacle without polkit."""
+) -> UndoableStep | ConversionBlocker:
+    """Return the step that writes the polkit rule named `rule`, or a blocker without polkit."""
     try:
         polkit.require_rules_dir(grant, retry="run this command again")
     except UnavailableError as error:
-        return Obstacle(item, error.detail, error.hint)
+        return ConversionBlocker(item, error.detail, error.hint)
     file = polkit.get_rule_file_path(ctx.home, rule)
     return UndoableStep(
         f"add a polkit rule for {item}: {grant.description}",

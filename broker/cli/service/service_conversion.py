@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from broker.cli.node.confirm_mesh_destruction import load_own_membership
 from broker.cli.service import conversion, polkit
-from broker.cli.service.conversion import Obstacle, UnitConversion
+from broker.cli.service.conversion import ConversionBlocker, UnitConversion
 from broker.cli.service.root_helper import RootHelper
 from broker.cli.service.undoable_steps import UndoableStep
 from broker.cli.service.unit import ACCOUNT
@@ -26,7 +26,7 @@ from broker.common.runtime.files import write_atomic_keep_group_read
 from broker.common.settings.sections import HookSettings
 
 
-def convert_services(move: UnitConversion) -> Iterator[UndoableStep | Obstacle]:
+def convert_services(move: UnitConversion) -> Iterator[UndoableStep | ConversionBlocker]:
     """Hand the copies to the root helper, and treat each COMMAND like a hook."""
     ctx = move.ctx
     helper = RootHelper(move.unit)
@@ -45,8 +45,8 @@ def convert_services(move: UnitConversion) -> Iterator[UndoableStep | Obstacle]:
             if (keys := directory / config.label / SOURCE_KEYS_DIR).is_dir():
                 # The node's new user must not get them, and the helper reads the source again.
                 yield UndoableStep(f"delete {keys}", partial(shutil.rmtree, keys))
-        elif obstacle := _find_place_obstacle(move, config):
-            yield obstacle
+        elif blocker := _find_place_blocker(move, config):
+            yield blocker
         config = yield from _convert_command(move, config)
         if config != original.config:
             yield _build_edit_step(file, original, SavedService(config, original.request))
@@ -54,32 +54,38 @@ def convert_services(move: UnitConversion) -> Iterator[UndoableStep | Obstacle]:
         yield from helper.build_install_steps(ACCOUNT, destinations)
 
 
-def _find_place_obstacle(move: UnitConversion, config: ServiceDescription) -> Obstacle | None:
+def _find_place_blocker(
+    move: UnitConversion, config: ServiceDescription
+) -> ConversionBlocker | None:
     is_inside = Path(config.place).is_relative_to(move.ctx.home) and not config.source
     if not config.place or config.helper or is_inside:
         return None
     show = move.ctx.format_command(f"cert show {config.label}")
     hint = f"start the node, and run with sudo the line that this prints: {show}"
-    return Obstacle(f"service {config.label}", f"the unit may not write to {config.place}", hint)
+    return ConversionBlocker(
+        f"service {config.label}", f"the unit may not write to {config.place}", hint
+    )
 
 
 def _convert_command(
     move: UnitConversion, config: ServiceDescription
-) -> Generator[UndoableStep | Obstacle, None, ServiceDescription]:
-    """Yield the grant that the COMMAND needs, or its obstacle. Return the new configuration."""
+) -> Generator[UndoableStep | ConversionBlocker, None, ServiceDescription]:
+    """Yield the grant that the COMMAND needs, or its blocker. Return the new configuration."""
     command = conversion.strip_sudo(config.command) if config.command else ()
     if command and move.from_root and polkit.is_grantable(command):
         config = replace(config, command=command, run_as="")
         grant = polkit.parse_grant(ACCOUNT, command)
         yield conversion.build_grant_step(move.ctx, f"service {config.label}", config.label, grant)
-    elif command and (obstacle := _find_command_obstacle(move, config)):
-        yield obstacle
+    elif command and (blocker := _find_command_blocker(move, config)):
+        yield blocker
     elif move.from_root:
         config = replace(config, run_as="")
     return config
 
 
-def _find_command_obstacle(move: UnitConversion, config: ServiceDescription) -> Obstacle | None:
+def _find_command_blocker(
+    move: UnitConversion, config: ServiceDescription
+) -> ConversionBlocker | None:
     ctx = move.ctx
     item = f"service {config.label}"
     user = config.run_as or ctx.settings.node.hook_user
@@ -88,10 +94,10 @@ def _find_command_obstacle(move: UnitConversion, config: ServiceDescription) -> 
     hook = HookSettings(config.label, config.command)
     if move.from_root and user not in {"", "nobody", ACCOUNT} and not move.unprivileged_hooks:
         hint = f"{conversion.UNPRIVILEGED_ADVICE} {reload}"
-        return Obstacle(item, f"its command runs as {user}", hint)
+        return ConversionBlocker(item, f"its command runs as {user}", hint)
     if problem := conversion.find_program_problem(move, hook):
         hint = f"{reload}, or give a program that all may run: {edit} -- /usr/local/bin/PROGRAM"
-        return Obstacle(item, problem.reason, hint)
+        return ConversionBlocker(item, problem.reason, hint)
     return None
 
 

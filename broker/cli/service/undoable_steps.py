@@ -5,7 +5,7 @@ from collections.abc import Callable, Sequence
 import msgspec
 
 from broker.common.errors import MeshError
-from broker.wire.problems import ProblemCode
+from broker.wire.monitoring.problems import ProblemCode
 
 
 def _no_op() -> None:

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 from broker.common.deploy import units
 from broker.common.deploy.service import ServiceDescription
-from broker.wire.problems import ProblemCode
+from broker.wire.monitoring.problems import ProblemCode
 
 TIMEOUT_S = 10
 

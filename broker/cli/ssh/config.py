@@ -9,7 +9,7 @@ from pathlib import Path
 from broker.common.errors import ConflictError, InternalError
 from broker.common.host import openssh, openssh_config, sshd
 from broker.common.host.openssh import SSHSetup
-from broker.wire import ssh_formats
+from broker.wire.people import ssh_formats
 
 HEADER = "# Written by `certmesh ssh enable`. Do not edit; remove it with `certmesh ssh disable`.\n"
 CLIENT_CONFIG = openssh.SSH_DIR / "ssh_config"

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from functools import partial
 
 from broker.cli.node.privileges import ROOT
-from broker.cli.service.conversion import Obstacle, UnitConversion, build_grant_step
+from broker.cli.service.conversion import ConversionBlocker, UnitConversion, build_grant_step
 from broker.cli.service.install import build_set_unit_file_step, require_service_account
 from broker.cli.service.polkit import PolkitGrant
 from broker.cli.service.undoable_steps import UndoableStep
@@ -14,7 +14,7 @@ from broker.cli.ssh import install
 from broker.common.host import openssh, sshd
 
 
-def convert_ssh(move: UnitConversion) -> Iterator[UndoableStep | Obstacle]:
+def convert_ssh(move: UnitConversion) -> Iterator[UndoableStep | ConversionBlocker]:
     """Let the unit write the SSH files that the node keeps current, and reload sshd."""
     if (setup := openssh.load_ssh_setup_for_node(move.ctx.home)) is None:
         return

@@ -6,7 +6,7 @@ from typing import Any
 from broker.cli.context import CLIContext
 from broker.common.errors import ConflictError
 from broker.common.host import openssh
-from broker.wire.problems import ProblemCode
+from broker.wire.monitoring.problems import ProblemCode
 
 
 def require_disabled(ctx: CLIContext) -> None:

@@ -7,7 +7,7 @@ import click
 from broker.cli.terminal import user_input
 from broker.common.certfiles import ssh
 from broker.common.text import EncodingError, decode_text
-from broker.wire import ssh as wire
+from broker.wire.people import ssh as wire
 
 NAME_RULE = "up to 64 letters, digits and _ . @ -"
 

@@ -43,10 +43,10 @@ from broker.common.host import openssh, openssh_config, sshd, sshd_usage
 from broker.common.host.openssh import SSHSetup
 from broker.common.runtime import restart_note
 from broker.common.runtime.files import fsync_directory
+from broker.wire.monitoring.problems import ProblemCode
 from broker.wire.node import GetNode
-from broker.wire.problems import ProblemCode
-from broker.wire.ssh import GetSSHTrust, SSHTrustView
-from broker.wire.ssh_trust import SSHAnchors, SSHHostReport
+from broker.wire.people.ssh import GetSSHTrust, SSHTrustView
+from broker.wire.people.ssh_trust import SSHAnchors, SSHHostReport
 
 DIRECTORY_MODE = 0o755
 RELOAD_NEEDED_SINCE = (9, 8)

@@ -11,10 +11,10 @@ from broker.common.certfiles.ssh import parse_public_key
 from broker.common.errors import ConflictError, NotFoundError
 from broker.common.host import openssh, sshd, sshd_usage
 from broker.common.host.openssh import SSHSetup
-from broker.wire import ssh_formats
-from broker.wire.problems import Problem, ProblemCode
-from broker.wire.ssh import SSHTrustView
-from broker.wire.ssh_trust import SSHAuthority
+from broker.wire.monitoring.problems import Problem, ProblemCode
+from broker.wire.people import ssh_formats
+from broker.wire.people.ssh import SSHTrustView
+from broker.wire.people.ssh_trust import SSHAuthority
 
 NEW_KEYS_HINT = "create new host keys: sudo rm /etc/ssh/ssh_host_*_key*; sudo ssh-keygen -A"
 

@@ -6,8 +6,8 @@ survives when someone deletes what the package has left behind.
 """
 
 from broker.common.host import openssh
-from broker.wire import ssh_formats
-from broker.wire.ssh_trust import SSHRevocations
+from broker.wire.people import ssh_formats
+from broker.wire.people.ssh_trust import SSHRevocations
 
 READMITTED = "revoked keys that are in authorized_keys will work here again"
 

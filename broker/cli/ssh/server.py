@@ -15,7 +15,7 @@ from broker.common.errors import ConflictError, InternalError, NotFoundError
 from broker.common.host import openssh, sshd, sshd_usage
 from broker.common.host.openssh import SSHServer, SSHSetup
 from broker.common.host.openssh_config import Config
-from broker.wire.ssh_trust import HOST_KEYS_MAX, SSHHostKeyProof
+from broker.wire.people.ssh_trust import HOST_KEYS_MAX, SSHHostKeyProof
 
 NO_HOST_KEY = "none"
 TCP_LISTEN = "0A"

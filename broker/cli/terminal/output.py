@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from rich.console import Console
     from rich.text import Text
 
-    from broker.wire.problems import Problem
+    from broker.wire.monitoring.problems import Problem
 
 ColorMode = Literal["auto", "always", "never"]
 

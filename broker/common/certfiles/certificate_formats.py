@@ -19,8 +19,8 @@ from broker.common.certfiles.key_types import PrivateKey as PrivateKey  # noqa: 
 from broker.common.certfiles.key_types import generate_key as generate_key  # noqa: PLC0414 (re-exported)
 from broker.common.certfiles.output_file import OutputFile, OutputFormat
 from broker.common.certfiles.pem import split_concatenated_der
-from broker.wire.enrollment import IssuedCertificateChain
-from broker.wire.guests import KeyType as KeyType  # noqa: PLC0414 (re-exported)
+from broker.wire.certificates.guests import KeyType as KeyType  # noqa: PLC0414 (re-exported)
+from broker.wire.hosts.enrollment import IssuedCertificateChain
 
 PASSWORD_LENGTH = 20
 PASSWORD_ALPHABET = "abcdefghijkmnpqrstuvwxyz23456789"

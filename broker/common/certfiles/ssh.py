@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
 from broker.common.errors import FileRejectedError
 from broker.common.text import normalize_whitespace
-from broker.wire.ssh_formats import hash_public_key
+from broker.wire.people.ssh_formats import hash_public_key
 
 FILE_BYTES_MAX = 32_768
 RSA_BITS_MIN = 2_048

@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding, rsa
 
 from broker.common.certfiles.ssh import encode_public_key, parse_public_key
 from broker.common.errors import FileRejectedError
-from broker.wire.ssh_trust import SSHHostKeyProof
+from broker.wire.people.ssh_trust import SSHHostKeyProof
 
 _CONTEXT = b"certmesh ssh host key 1\x00"
 

@@ -5,7 +5,7 @@ from typing import Literal
 import msgspec
 
 from broker.wire.base import RedactedRepr
-from broker.wire.deployments import DeploymentStep, SourceFault
+from broker.wire.certificates.deployments import DeploymentStep, SourceFault
 
 CRASH_WINDOW_MS = 60_000
 """A crash this soon after a reload is blamed on the reload."""

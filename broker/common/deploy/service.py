@@ -12,12 +12,12 @@ import msgspec
 from broker.common.deploy.messages import Destination, Source
 from broker.common.errors import MalformedMessageError
 from broker.common.runtime.unsafe_dirs import read_file_in_untrusted_directory
-from broker.wire.deployments import DeploymentReport
-from broker.wire.guests import GuestUse, KeyType
+from broker.wire.certificates.deployments import DeploymentReport
+from broker.wire.certificates.guests import GuestUse, KeyType
 from broker.wire.hostname import is_dns_name
+from broker.wire.hosts.replacement import ServiceSetup
 from broker.wire.ids import Count, Host, Text
 from broker.wire.json_files import decode_json
-from broker.wire.replacement import ServiceSetup
 
 STATUS_FILE = "status.json"
 TRUST_RECORD_FILE = "trust-delivered"

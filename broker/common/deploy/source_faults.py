@@ -12,7 +12,7 @@ from broker.common.display.formatting import format_rfc3339
 from broker.common.errors import FileRejectedError
 from broker.common.text import TEXT_LENGTH_MAX, abbreviate_list, replace_unprintable, truncate
 from broker.common.units import DAY_S, compute_overdue_notice_s
-from broker.wire.deployments import SourceFault
+from broker.wire.certificates.deployments import SourceFault
 
 NOTICE_S_MAX = 21 * DAY_S
 """Many programs renew 30 days before the expiry, however long the certificate lasts."""

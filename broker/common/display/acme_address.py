@@ -5,7 +5,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from broker.common.display.dns_records import Record
-from broker.wire.acme import ACMEEndpointsView
+from broker.wire.certificates.acme import ACMEEndpointsView
 
 DEFAULT_ACME_PORT = 7646
 

@@ -3,7 +3,7 @@
 import msgspec
 
 from broker.common.display.formatting import format_rfc3339
-from broker.wire.audit import AuditLogEntry
+from broker.wire.cluster.audit import AuditLogEntry
 
 SCHEMA = "certmesh.audit-row/1"
 

@@ -8,9 +8,14 @@ from string import Formatter
 from types import MappingProxyType
 from typing import Any
 
-from broker.wire import lost_holders
-from broker.wire.audit import EMPTY_BYTES_TEXT, AuditLogEntry
-from broker.wire.facts_failover import GAP_RULE, RECOVERY_RULES, THEFT_RULE, THEFT_STEP_RULE
+from broker.wire.cluster.audit import EMPTY_BYTES_TEXT, AuditLogEntry
+from broker.wire.journal.records.failover import (
+    GAP_RULE,
+    RECOVERY_RULES,
+    THEFT_RULE,
+    THEFT_STEP_RULE,
+)
+from broker.wire.revocation import lost_holders
 
 TEMPLATES: Mapping[str, str] = MappingProxyType(
     {

@@ -4,7 +4,7 @@ from broker.common.display import standby_text
 from broker.common.duration import format_age
 from broker.common.text import abbreviate_list
 from broker.common.units import DAY_S
-from broker.wire.backup_copies import BackupCopies, CopyHolder
+from broker.wire.cluster.backup_copies import BackupCopies, CopyHolder
 from broker.wire.node import StatusView
 
 OUTDATED_S = 7 * DAY_S

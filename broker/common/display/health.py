@@ -6,10 +6,10 @@ from msgspec.structs import replace
 
 from broker.common.display import standby_text
 from broker.common.duration import format_duration
-from broker.wire.deployments import Deployment
-from broker.wire.failover import StandbyListEntry, get_state_code
+from broker.wire.certificates.deployments import Deployment
+from broker.wire.cluster.failover import StandbyListEntry, get_state_code
+from broker.wire.monitoring.problems import Action, HealthProblem, ProblemCode, build_problem
 from broker.wire.node import StatusView
-from broker.wire.problems import Action, HealthProblem, ProblemCode, build_problem
 
 FormatCommand = Callable[[str], str]
 _LOCAL_COMMANDS: dict[str, str] = {

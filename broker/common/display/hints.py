@@ -5,7 +5,7 @@ command for another host says so in its clause: `certmesh doctor, on nas` or `on
 doctor`. Such a command does not get this host's options. Text in quotes is left alone.
 
 These patterns are frozen. Reword a message that they misread, and give a health problem its command
-and host as fields (`broker.wire.problems.Action`).
+and host as fields (`broker.wire.monitoring.problems.Action`).
 """
 
 import re

@@ -1,6 +1,6 @@
 """Describe an invite's options, for the command line and the dashboard."""
 
-from broker.wire.enrollment import InviteView
+from broker.wire.hosts.enrollment import InviteView
 
 
 def describe_invite(invite: InviteView) -> str:

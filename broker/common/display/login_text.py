@@ -4,8 +4,8 @@ import shlex
 from collections.abc import Iterable, Sequence
 
 from broker.common.display.acme_address import get_ca_address
-from broker.wire.acme import ACMEEndpointsView
-from broker.wire.login import Person, RoleAccess
+from broker.wire.certificates.acme import ACMEEndpointsView
+from broker.wire.people.login import Person, RoleAccess
 
 HOSTS_SHOWN = 6
 PORT_IS_OFF = (

@@ -4,8 +4,8 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from broker.common.duration import Duration, format_duration_exact
-from broker.wire.policy import Policy, PolicyPatch
-from broker.wire.profiles import PROFILE_ALIASES, PROFILES
+from broker.wire.authority.policy import Policy, PolicyPatch
+from broker.wire.authority.profiles import PROFILE_ALIASES, PROFILES
 
 NONE = "-"
 LINE_MAX = 400

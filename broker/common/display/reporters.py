@@ -2,8 +2,8 @@
 
 from collections.abc import Callable
 
-from broker.wire.reporters import ReportersView
-from broker.wire.roster import KnownAlertSecrets
+from broker.wire.hosts.roster import KnownAlertSecrets
+from broker.wire.monitoring.reporters import ReportersView
 
 CommandFormat = Callable[[str], str]
 _PLAIN: CommandFormat = "certmesh {}".format

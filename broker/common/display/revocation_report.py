@@ -8,13 +8,13 @@ from msgspec.structs import replace
 from broker.common.display import theft_text
 from broker.common.display.formatting import short_id
 from broker.common.display.reporters import describe_known_secrets
-from broker.wire import enforcement as wire
-from broker.wire.end_access import EndAccessAnswer
-from broker.wire.problems import Problem, ProblemCode
-from broker.wire.renewal import CRL_REISSUE_BITS
-from broker.wire.revocation_checks import CheckingNodesView
-from broker.wire.roster import RevocationAnswer
-from broker.wire.ssh import SSHRevocationAnswer
+from broker.wire.hosts.renewal import CRL_REISSUE_BITS
+from broker.wire.hosts.roster import RevocationAnswer
+from broker.wire.monitoring.problems import Problem, ProblemCode
+from broker.wire.people.end_access import EndAccessAnswer
+from broker.wire.people.ssh import SSHRevocationAnswer
+from broker.wire.revocation import enforcement as wire
+from broker.wire.revocation.checks import CheckingNodesView
 
 CommandFormat = Callable[[str], str]
 _PLAIN: CommandFormat = "certmesh {}".format

@@ -1,6 +1,6 @@
 """Say where the root key is, in the same words in `ca show`, `status` and the drills."""
 
-from broker.wire.root_key import RootKeySharing
+from broker.wire.authority.root_key import RootKeySharing
 
 NEED = "adding a domain or renewing the CA needs it"
 SHARE_COMMAND = "certmesh ca share-root-key"

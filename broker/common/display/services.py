@@ -4,7 +4,7 @@ from collections.abc import Iterable
 
 from broker.common.display import vocabulary
 from broker.common.errors import ConflictError
-from broker.wire.deployments import Deployment
+from broker.wire.certificates.deployments import Deployment
 
 _RANKS = {"bad": 0, "warn": 1, "plain": 2, "good": 3}
 

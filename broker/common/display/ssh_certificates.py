@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from broker.wire.ssh import SSHCertificateEntry
+from broker.wire.people.ssh import SSHCertificateEntry
 
 
 def omit_replaced_revocations(entries: Sequence[SSHCertificateEntry]) -> list[SSHCertificateEntry]:

@@ -5,8 +5,8 @@ from collections.abc import Iterable
 from broker.common.display import vocabulary
 from broker.common.duration import format_age
 from broker.common.units import UnixSeconds
-from broker.wire.failover import StandbyListEntry, StandbyListView, get_state_code
-from broker.wire.sharing import FailoverGap
+from broker.wire.cluster.failover import StandbyListEntry, StandbyListView, get_state_code
+from broker.wire.monitoring.sharing import FailoverGap
 
 UNRESTRICTED_POWERS = frozenset({"", "full"})
 PRIMARY_PHASES = frozenset({"pending", "serving", "caretaking"})

@@ -7,9 +7,9 @@ from broker.common.display import backup_copies, standby_text
 from broker.common.display.health import list_reported_problems
 from broker.common.display.vocabulary import Tone
 from broker.common.text import abbreviate_list
-from broker.wire.failover import StandbyListEntry
+from broker.wire.cluster.failover import StandbyListEntry
+from broker.wire.monitoring.problems import Action, ProblemCode
 from broker.wire.node import StatusView, TakeoverOutlook
-from broker.wire.problems import Action, ProblemCode
 
 _PRIMARY_DOWN = frozenset({ProblemCode.PRIMARY_SILENT, ProblemCode.PRIMARY_UNREACHABLE})
 DATABASE_HINT = (

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 if TYPE_CHECKING:
-    from broker.wire.guests import GuestListEntry
+    from broker.wire.certificates.guests import GuestListEntry
 
 Tone = Literal["good", "plain", "warn", "bad"]
 

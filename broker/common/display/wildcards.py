@@ -2,9 +2,9 @@
 
 from collections.abc import Iterable
 
-from broker.wire.acme import GuestEABCredentials
-from broker.wire.guests import GuestView, is_name_within_domains
-from broker.wire.problems import Problem, ProblemCode
+from broker.wire.certificates.acme import GuestEABCredentials
+from broker.wire.certificates.guests import GuestView, is_name_within_domains
+from broker.wire.monitoring.problems import Problem, ProblemCode
 
 REJECTED = "*.home.arpa"
 """Chromium treats `home.arpa` as a public suffix. The CA itself refuses `*.lan` and the like."""

@@ -22,8 +22,8 @@ from broker.common.host import tools
 from broker.common.runtime.files import write_atomic
 from broker.wire.base import Body
 from broker.wire.json_files import decode_json
-from broker.wire.ssh_formats import encode_krl
-from broker.wire.ssh_trust import SSHAnchors, SSHHostKeyProof, SSHHostReport, SSHTrust
+from broker.wire.people.ssh_formats import encode_krl
+from broker.wire.people.ssh_trust import SSHAnchors, SSHHostKeyProof, SSHHostReport, SSHTrust
 
 SSH_DIR = Path("/etc/ssh")
 SERVER_DROP_IN = SSH_DIR / "sshd_config.d/50-certmesh.conf"

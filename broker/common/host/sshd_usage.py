@@ -12,7 +12,7 @@ import msgspec
 from broker.common.host import openssh, openssh_config, sshd
 from broker.common.host.openssh import SSHServer
 from broker.common.host.openssh_config import Config, Directive
-from broker.wire.ssh_trust import SSHDirectiveState
+from broker.wire.people.ssh_trust import SSHDirectiveState
 
 COMMAND_LINE = Path("sshd's command line")
 EFFECTS = {

@@ -18,7 +18,7 @@ from broker.common.clock import boottime_ms
 from broker.common.host import farewell
 from broker.common.host.starttls import connect_and_prepare_for_tls_handshake
 from broker.common.settings.probe_target import TLSProbeTarget
-from broker.wire.work import PresentedChain
+from broker.wire.processes.work import PresentedChain
 
 ADDRESSES_MAX: Final = 4
 CHAIN_BYTES_MAX: Final = 32_768

@@ -10,7 +10,7 @@ from operator import add
 
 import msgspec
 
-from broker.wire.metrics import Metric, MetricSample
+from broker.wire.monitoring.metrics import Metric, MetricSample
 
 SERIES_MAX = 500
 """Maximum number of series per meter. Label values may come from untrusted input."""

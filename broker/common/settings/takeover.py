@@ -6,8 +6,8 @@ from msgspec.structs import replace
 
 from broker.common.duration import Duration
 from broker.common.settings.sections import FailoverSettings
-from broker.wire.failover import StandbyListEntry
-from broker.wire.signed_statements import TakeoverRules
+from broker.wire.cluster.failover import StandbyListEntry
+from broker.wire.cluster.signed_statements import TakeoverRules
 
 
 def describe(own: FailoverSettings) -> TakeoverRules:

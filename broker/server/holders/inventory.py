@@ -20,18 +20,18 @@ from broker.server.engine.core.handler import handler
 from broker.server.engine.peers import presence
 from broker.server.engine.peers.standby_levels import require_replicable
 from broker.server.holders.renewal_scheduling.deployed_certificates import is_deployed
-from broker.server.ledger.inventory import NO_LIMIT, CertificateFilter, InventoryRow
 from broker.server.ledger.ledger import Ledger
+from broker.server.ledger.queries.inventory import NO_LIMIT, CertificateFilter, InventoryRow
 from broker.server.rules.pki.chain import (
     check_issued_by,
     encode_public_key_info,
     parse_der_certificate,
 )
-from broker.wire import inventory as wire
-from broker.wire.facts import AnyFact, MemberRevoked
-from broker.wire.facts_revocation import is_key_compromise
+from broker.wire.certificates import inventory as wire
+from broker.wire.certificates.inventory import HolderKind
 from broker.wire.ids import Service
-from broker.wire.inventory import HolderKind
+from broker.wire.journal.facts import AnyFact, MemberRevoked
+from broker.wire.journal.records.revocation import is_key_compromise
 
 PAGE_MAX = 500
 PAGE_NAME_BYTES_MAX = 400_000

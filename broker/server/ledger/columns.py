@@ -13,9 +13,9 @@ import msgspec
 
 from broker.server.ledger import sql_common
 from broker.server.ledger.backend import Cursor
-from broker.wire.inventory import HolderKind
+from broker.wire.authority.policy import Policy
+from broker.wire.certificates.inventory import HolderKind
 from broker.wire.node import NodeEndpoint
-from broker.wire.policy import Policy
 
 Columns = Mapping[str, Any]
 """One result row. Give each computed column of a query a name with `AS`."""

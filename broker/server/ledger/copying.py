@@ -17,8 +17,8 @@ import msgspec
 from broker.common.errors import LedgerDamagedError, StorageError
 from broker.common.runtime.files import fsync_path
 from broker.server.ledger.backend import Connection
-from broker.server.ledger.incarnation import read_term
-from broker.server.ledger.journal import verify_hash_chain
+from broker.server.ledger.journal.chain import verify_hash_chain
+from broker.server.ledger.local.incarnation import read_term
 from broker.server.ledger.schema import migrate
 from broker.server.ledger.sql_common import replace_nul_characters
 from broker.server.ledger.sqlite import file

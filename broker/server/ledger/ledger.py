@@ -3,7 +3,7 @@
 Invariants: a journal entry and its changes to the derived tables (projections) are written in one
 transaction; the head advances with the commit; committed data has been synced to disk; and the
 chain was verified when the ledger was opened. Entries leave the journal only when a fork removes
-its tail or when old entries are archived (see `ledger.trimming`).
+its tail or when old entries are archived (see `ledger.journal.trimming`).
 
 A ledger is used by one thread over one connection. The backend excludes other writers: SQLite with
 a lock on the data directory, PostgreSQL with the leader lease and its term.
@@ -16,39 +16,40 @@ from typing import Self
 
 from broker.common.errors import MeshError, StorageError
 from broker.common.units import UnixSeconds
-from broker.server.ledger import journal, projection
-from broker.server.ledger.acme import ACMEQueries
 from broker.server.ledger.backend import Backend, Connection
-from broker.server.ledger.backup_copies import BackupCopiesQueries
-from broker.server.ledger.dashboard_grants import DashboardGrantQueries
-from broker.server.ledger.enrollment import EnrollmentQueries
-from broker.server.ledger.external_root import ExternalRootQueries
-from broker.server.ledger.gaps import GapQueries
-from broker.server.ledger.guest_probes import GuestProbeQueries
-from broker.server.ledger.guest_queries import GuestQueries
-from broker.server.ledger.journal import ChainVerificationResult, RowMetadata
-from broker.server.ledger.key_custody import KeyCustodyQueries
-from broker.server.ledger.login import LoginQueries
-from broker.server.ledger.metrics import MetricQueries
-from broker.server.ledger.notifications import NotificationStore
-from broker.server.ledger.owners import OwnerQueries
-from broker.server.ledger.remote_workers import RemoteWorkerGrantQueries
-from broker.server.ledger.replica import JournalReplicationStore
-from broker.server.ledger.reporters import ReporterQueries
-from broker.server.ledger.reusable_invites import ReusableInviteQueries
-from broker.server.ledger.reviews import ReviewQueries
-from broker.server.ledger.revocation_queries import RevocationQueries
-from broker.server.ledger.rollover import RolloverQueries
-from broker.server.ledger.root_key import RootKeyQueries
+from broker.server.ledger.features.acme import ACMEQueries
+from broker.server.ledger.features.backup_copies import BackupCopiesQueries
+from broker.server.ledger.features.dashboard_grants import DashboardGrantQueries
+from broker.server.ledger.features.enrollment import EnrollmentQueries
+from broker.server.ledger.features.gaps import GapQueries
+from broker.server.ledger.features.guest_probes import GuestProbeQueries
+from broker.server.ledger.features.login import LoginQueries
+from broker.server.ledger.features.owners import OwnerQueries
+from broker.server.ledger.features.remote_workers import RemoteWorkerGrantQueries
+from broker.server.ledger.features.reporters import ReporterQueries
+from broker.server.ledger.features.reusable_invites import ReusableInviteQueries
+from broker.server.ledger.features.reviews import ReviewQueries
+from broker.server.ledger.features.rollover import RolloverQueries
+from broker.server.ledger.features.root_key import RootKeyQueries
+from broker.server.ledger.features.shared_settings import SharedSettingsQueries
+from broker.server.ledger.features.ssh import SSHQueries
+from broker.server.ledger.features.thefts import TheftQueries
+from broker.server.ledger.features.tokens import TokenQueries
+from broker.server.ledger.journal import chain as journal
+from broker.server.ledger.journal.chain import ChainVerificationResult, RowMetadata
+from broker.server.ledger.journal.replica import JournalReplicationStore
+from broker.server.ledger.local.notifications import NotificationStore
+from broker.server.ledger.projections import projection
+from broker.server.ledger.projections.external_root import ExternalRootQueries
+from broker.server.ledger.queries.guests import GuestQueries
+from broker.server.ledger.queries.key_custody import KeyCustodyQueries
+from broker.server.ledger.queries.metrics import MetricQueries
+from broker.server.ledger.queries.revocations import RevocationQueries
 from broker.server.ledger.rows import JournalHead, JournalRow, LeaderLeaseRow
-from broker.server.ledger.shared_settings import SharedSettingsQueries
 from broker.server.ledger.sqlite.backend import SQLiteBackend
 from broker.server.ledger.sqlite.file import open_and_verify_ledger_file
-from broker.server.ledger.ssh import SSHQueries
-from broker.server.ledger.thefts import TheftQueries
-from broker.server.ledger.tokens import TokenQueries
 from broker.wire.codec import decode_journal_record, encode_journal_record
-from broker.wire.facts import AnyFact, CertificateDeploymentReported, CertificateRenewed
+from broker.wire.journal.facts import AnyFact, CertificateDeploymentReported, CertificateRenewed
 
 ACTOR_LENGTH_MAX = 1024
 """The limit of `Text`, the type of the actor field in a replicated row."""

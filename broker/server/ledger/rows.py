@@ -5,11 +5,11 @@ from typing import Literal
 import msgspec
 
 from broker.common.units import UnixSeconds
+from broker.wire.authority.policy import Policy
 from broker.wire.base import RedactedRepr, with_schema_name
-from broker.wire.guests import GuestUse, get_service_name
+from broker.wire.certificates.guests import GuestUse, get_service_name
 from broker.wire.ids import Role, ServedState
 from broker.wire.node import NodeEndpoint
-from broker.wire.policy import Policy
 
 MemberState = Literal["active", "revoked"]
 CertificateState = Literal["active", "superseded", "revoked"]

@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 
 from broker.common.errors import MeshError
 from broker.server.ledger.backend import Connection
-from broker.server.ledger.projection import replay_journal
+from broker.server.ledger.projections.projection import replay_journal
 from broker.server.ledger.tables import PROJECTIONS, drop_derived_tables, recreate_derived_tables
 
 __all__ = [

@@ -4,11 +4,15 @@ import msgspec
 
 from broker.common.units import UnixSeconds
 from broker.server.ledger.backend import Connection
+from broker.wire.authority.policy import Policy
 from broker.wire.codec import decode_journal_record
-from broker.wire.facts import AnyFact, RecordMergedFromFormerPrimary, RecordOrigin
+from broker.wire.journal.facts import AnyFact, RecordMergedFromFormerPrimary, RecordOrigin
+from broker.wire.journal.logical_timestamps import (
+    LogicalTimestamp,
+    TimestampedFact,
+    get_original_logical_timestamp,
+)
 from broker.wire.node import NodeEndpoint
-from broker.wire.policy import Policy
-from broker.wire.stamp import LogicalTimestamp, StampedFact, get_original_logical_timestamp
 
 
 class JournalRowContext(msgspec.Struct, frozen=True):
@@ -34,7 +38,7 @@ class JournalRowContext(msgspec.Struct, frozen=True):
         return self.first_sequence is not None
 
     @property
-    def stamp(self) -> LogicalTimestamp:
+    def logical_time(self) -> LogicalTimestamp:
         """The record's logical timestamp, which totally orders all journal records."""
         sequence = self.sequence if self.first_sequence is None else self.first_sequence
         return LogicalTimestamp(
@@ -63,7 +67,7 @@ def get_original_actor(actor: str, payload: bytes) -> str:
     return fact.origin.actor if isinstance(fact, RecordMergedFromFormerPrimary) else actor
 
 
-def decode_record_with_timestamp(stamp: LogicalTimestamp, payload: bytes) -> StampedFact:
+def decode_record_with_timestamp(logical_time: LogicalTimestamp, payload: bytes) -> TimestampedFact:
     """Decode a journal payload and return it with its logical timestamp.
 
     A record from a split-brain merge keeps the timestamp that the former primary gave it.
@@ -71,7 +75,7 @@ def decode_record_with_timestamp(stamp: LogicalTimestamp, payload: bytes) -> Sta
     fact = decode_journal_record(payload)
     if isinstance(fact, RecordMergedFromFormerPrimary):
         return get_original_logical_timestamp(fact.origin), decode_journal_record(fact.payload)
-    return stamp, fact
+    return logical_time, fact
 
 
 _encoder = msgspec.json.Encoder()

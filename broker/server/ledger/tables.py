@@ -183,7 +183,7 @@ PROJECTIONS: tuple[str, ...] = (
     # Including `state` makes this a covering index for counts, which is 40 times faster.
     """CREATE INDEX members_serving ON members (serving_until, member_id, state)
         WHERE state = 'active'""",
-    # Must match the condition of `roster_queries._RENEWAL_PROBLEMS` exactly.
+    # Must match the condition of `queries.roster._RENEWAL_PROBLEMS` exactly.
     """CREATE INDEX members_troubled ON members (current_sequence) WHERE state = 'active'
         AND (served IN ('stale', 'failed') OR last_error <> ''
             OR served_serial NOT IN ('', current_serial))""",

@@ -11,9 +11,10 @@ from contextlib import contextmanager
 from typing import Any
 
 from broker.common.errors import MeshError, StorageError
-from broker.server.ledger import columns, journal
+from broker.server.ledger import columns
 from broker.server.ledger.backend import Backend, Connection, Parameters, ServeReads
-from broker.server.ledger.incarnation import read_term
+from broker.server.ledger.journal import chain as journal
+from broker.server.ledger.local.incarnation import read_term
 from broker.server.ledger.rows import JournalHead
 from broker.wire.reasons import Reason
 

@@ -11,9 +11,9 @@ from broker.common.runtime.parent_death import die_with_reading_parent
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
 from broker.common.units import UnixSeconds
+from broker.server.ledger.journal.trimming import ArchivedRange, archive_old_rows
 from broker.server.ledger.sqlite.archive import SQLiteJournalArchive
 from broker.server.ledger.sqlite.file import read_snapshot
-from broker.server.ledger.trimming import ArchivedRange, archive_old_rows
 from broker.server.subcommands.json_command import run_json_command
 
 NICE_INCREMENT = 10

@@ -11,9 +11,9 @@ from broker.server.authority.keys.vault import StoredCA
 from broker.server.ledger.ledger import Ledger
 from broker.server.rules.pki import chain, recovery_kit, seal_format
 from broker.server.rules.pki.authority import compute_sha256_fingerprint
-from broker.wire.backup import BackupOrigin, RestoreParams
+from broker.wire.cluster.backup import BackupOrigin, RestoreParams
 from broker.wire.codec import decode_journal_record
-from broker.wire.facts_authority import RolloverStarted
+from broker.wire.journal.records.authority import RolloverStarted
 
 
 def verify(ledger: Ledger, vault: StoredCA, slot_id: str, params: RestoreParams) -> BackupOrigin:

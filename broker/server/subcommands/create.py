@@ -58,12 +58,12 @@ from broker.server.rules.policy.names import (
     validate_joining_host_name,
 )
 from broker.server.subcommands.json_command import run_json_command
-from broker.wire.authority import CreateMeshParams, CreateMeshResult
-from broker.wire.facts import MemberJoined, MeshCreated, RootCrossSigned
+from broker.wire.authority.ca import CreateMeshParams, CreateMeshResult
+from broker.wire.authority.policy import Policy, normalize_crl_url
+from broker.wire.authority.recovery_kit import format_kit_id
+from broker.wire.journal.facts import MemberJoined, MeshCreated, RootCrossSigned
+from broker.wire.monitoring.problems import Problem, ProblemCode, list_texts
 from broker.wire.node import Membership, NodeEndpoint
-from broker.wire.policy import Policy, normalize_crl_url
-from broker.wire.problems import Problem, ProblemCode, list_texts
-from broker.wire.recovery_kit import format_kit_id
 
 PASSPHRASE_LENGTH_MIN = 12
 TOTP_SECRET_BYTES = 20

@@ -18,11 +18,11 @@ from broker.server.authority.keys import root_key
 from broker.server.authority.keys.vault import StoredCA, find_sealed_root_key, load_ca_key_directory
 from broker.server.authority.signing.issue import SERIAL_BYTES, make_serial_from_random_bytes
 from broker.server.engine.node.ledger_factory import read_local_ledger
-from broker.server.ledger.root_key import read_shared_root_key
+from broker.server.ledger.features.root_key import read_shared_root_key
 from broker.server.rules.pki import external_root
 from broker.server.rules.pki.authority import compute_sha256_fingerprint
 from broker.server.subcommands.json_command import run_json_command
-from broker.wire import cross_sign_and_migrate
+from broker.wire.authority import cross_sign_and_migrate
 
 
 def run_cross_signing_csr_command(settings: Settings, paths: Paths) -> int:

@@ -40,9 +40,9 @@ from broker.server.rules.failover_election.inputs import PersistedElectionState
 from broker.server.rules.failover_election.phases import Phase
 from broker.server.subcommands.create import UNFINISHED_PREFIX
 from broker.server.subcommands.json_command import run_json_command
-from broker.wire.backup import AUDIT_EXPORT_FILE, DestroyParams, DestroyResult
+from broker.wire.cluster.backup import AUDIT_EXPORT_FILE, DestroyParams, DestroyResult
 from broker.wire.codec import decode_journal_record, decode_untagged_struct
-from broker.wire.facts import MeshDestroyed
+from broker.wire.journal.facts import MeshDestroyed
 from broker.wire.node import Membership
 
 PAGE_ROWS = 500

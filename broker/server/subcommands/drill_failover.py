@@ -39,10 +39,10 @@ from broker.server.subcommands.snapshot import (
     copy_ca_key_directory,
     create_temporary_work_directory,
 )
+from broker.wire.authority.key_slots import UNATTENDED_SLOT_KINDS
+from broker.wire.certificates.expiry_dates import ExpiryDates, find_earliest_expiry
 from broker.wire.console_api import DrillCheckResult, DrillReport
-from broker.wire.expiry_dates import ExpiryDates, find_earliest_expiry
-from broker.wire.facts import FailoverPromoted
-from broker.wire.key_slots import UNATTENDED_SLOT_KINDS
+from broker.wire.journal.facts import FailoverPromoted
 from broker.wire.node import Membership
 
 ACTOR = "drill"

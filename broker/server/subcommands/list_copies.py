@@ -6,7 +6,7 @@ from broker.common.settings.sections import Settings
 from broker.server.cluster.backup import listing
 from broker.server.engine.node.membership import read_membership
 from broker.server.subcommands.json_command import run_json_command
-from broker.wire.backup import BackupListView
+from broker.wire.cluster.backup import BackupListView
 
 
 def run_list_copies_command(_settings: Settings, paths: Paths) -> int:

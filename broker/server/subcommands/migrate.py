@@ -24,12 +24,15 @@ from broker.server.ledger.copying import (
     copy_ledger_to_sqlite_file,
     verify_copy,
 )
-from broker.server.ledger.journal import read_head
+from broker.server.ledger.journal.chain import read_head
 from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.sqlite.backend import SQLiteBackend
 from broker.server.ledger.sqlite.file import connect
 from broker.server.subcommands.json_command import run_json_command
-from broker.wire.cross_sign_and_migrate import LedgerMigrationParams, LedgerMigrationResult
+from broker.wire.authority.cross_sign_and_migrate import (
+    LedgerMigrationParams,
+    LedgerMigrationResult,
+)
 
 
 def run_migrate_ledger_command(settings: Settings, paths: Paths) -> int:

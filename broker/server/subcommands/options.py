@@ -4,9 +4,9 @@ from broker.common.errors import NoMeshError
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
 from broker.server.engine.node.ledger_factory import read_local_ledger
-from broker.server.ledger.enrollment import read_mesh_options
+from broker.server.ledger.features.enrollment import read_mesh_options
 from broker.server.subcommands.json_command import run_json_command
-from broker.wire.authority import MeshOptions
+from broker.wire.authority.ca import MeshOptions
 
 
 def run_mesh_options_command(settings: Settings, paths: Paths) -> int:

@@ -67,13 +67,13 @@ from broker.server.rules.pki.seal import unlock_ca_keys_with_recovery_secret
 from broker.server.subcommands import backup_contents, backup_origin
 from broker.server.subcommands.create import move_aside_interrupted_setup_files
 from broker.server.subcommands.json_command import run_json_command
-from broker.wire.backup import BackupOrigin, RestoreParams, RestoreResult
+from broker.wire.authority.recovery_kit import format_kit_id
 from broker.wire.base import RedactedRepr
+from broker.wire.cluster.backup import BackupOrigin, RestoreParams, RestoreResult
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.hostname import is_ip_address
+from broker.wire.hosts.replacement import ReplacementStep, ServiceSteps, format_step
 from broker.wire.node import Membership
-from broker.wire.recovery_kit import format_kit_id
-from broker.wire.replacement import ReplacementStep, ServiceSteps, format_step
 
 WORKDIR_PREFIX = "restoring-"
 SETTINGS_BYTES_MAX = 1_048_576

@@ -19,8 +19,8 @@ from broker.server.rules.pki.seal_format import CASecretEncryptor
 from broker.server.subcommands.cross_sign import require_ca_key_directory
 from broker.server.subcommands.json_command import run_json_command
 from broker.server.subcommands.restore import unpack_backup
+from broker.wire.authority.root_key import SealRootKeyParams, SealRootKeyResult
 from broker.wire.reasons import Reason
-from broker.wire.root_key import SealRootKeyParams, SealRootKeyResult
 
 
 def run_seal_root_key_command(_settings: Settings, paths: Paths) -> int:

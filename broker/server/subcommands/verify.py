@@ -9,7 +9,7 @@ from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
 from broker.server.engine.node.ledger_factory import audit_local_ledger
-from broker.wire.audit import AuditVerificationResult
+from broker.wire.cluster.audit import AuditVerificationResult
 
 
 def run_verify_ledger_command(settings: Settings, paths: Paths) -> int:

@@ -9,8 +9,8 @@ import pytest
 
 from broker.common.settings.sections import Settings
 from broker.wire import api
-from broker.wire.failover import RemoveStandby
-from broker.wire.guests import RELEASE_PATH, ChangeGuestNames
+from broker.wire.certificates.guests import RELEASE_PATH, ChangeGuestNames
+from broker.wire.cluster.failover import RemoveStandby
 from tests.support.cli.real_console import running_console
 from tests.support.login import helpers as login
 from tests.support.mesh.ssh_helpers import make_ssh_public_key, sign_user

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from broker.wire.approval import ApprovalListView
-from broker.wire.guests import GuestsView
-from broker.wire.inventory import CertificatesView
-from broker.wire.roster import MembersView
+from broker.wire.certificates.guests import GuestsView
+from broker.wire.certificates.inventory import CertificatesView
+from broker.wire.hosts.approval import ApprovalListView
+from broker.wire.hosts.roster import MembersView
 from tests.support.cli.fake_console import FakeConsole
 from tests.support.cli.sample_views import member, status
 

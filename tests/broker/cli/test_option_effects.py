@@ -32,15 +32,15 @@ from broker.common.runtime.paths import Paths
 from broker.common.runtime.process_handle import ProcessHandle
 from broker.common.settings.loading import load_settings
 from broker.server.rules.pki.authority import compute_sha256_fingerprint, der_to_pem
-from broker.wire.acme import ACMEEndpointsView, GuestEABCredentials
-from broker.wire.authority import CAInfoView, LockAuthority
+from broker.wire.authority.ca import CAInfoView, LockAuthority
 from broker.wire.base import Ack
+from broker.wire.certificates.acme import ACMEEndpointsView, GuestEABCredentials
+from broker.wire.certificates.guests import GuestACMEClient, GuestCertificateIssued, GuestProbe
 from broker.wire.console_api import DashboardLoginLink
-from broker.wire.enrollment import IssuedCertificateChain
-from broker.wire.guests import GuestACMEClient, GuestCertificateIssued, GuestProbe
+from broker.wire.hosts.enrollment import IssuedCertificateChain
+from broker.wire.hosts.roster import RevocationAnswer
 from broker.wire.ids import Service
-from broker.wire.roster import RevocationAnswer
-from broker.wire.ssh import SSHCARevocationAnswer, SSHRevocationAnswer
+from broker.wire.people.ssh import SSHCARevocationAnswer, SSHRevocationAnswer
 from tests.broker.cli.commands.mutual_tls import write_key_and_certificate
 from tests.broker.cli.fake_systemd import FakeSystemdMachine
 from tests.broker.cli.node.init_options import LOCAL

@@ -10,8 +10,8 @@ from broker.common.certfiles.loader import load_pki_file
 from broker.common.errors import NotFoundError
 from broker.common.runtime.exit_codes import Exit
 from broker.server.rules.pki.csr import parse_csr
-from broker.wire.enrollment import IssuedCertificateChain
-from broker.wire.guests import GuestCertificateIssued
+from broker.wire.certificates.guests import GuestCertificateIssued
+from broker.wire.hosts.enrollment import IssuedCertificateChain
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.cli.fake_console import FakeConsole
 from tests.support.cli.guests import BEGAN, ENDS, PRINTER

@@ -7,8 +7,8 @@ import pytest
 import requests
 from msgspec.structs import replace
 
-from broker.wire.guests import GetGuest, GuestsView, GuestView, ListGuests
-from broker.wire.login import ListPeople, PeopleView, Person
+from broker.wire.certificates.guests import GetGuest, GuestsView, GuestView, ListGuests
+from broker.wire.people.login import ListPeople, PeopleView, Person
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.cli.guests import BEGAN, PHONE, PRINTER
 from tests.support.pages.dashboard_test_server import RunningDashboard, run_test_dashboard_server

@@ -5,9 +5,9 @@ from typing import get_args
 import pytest
 
 from broker.common.display import standby_text, vocabulary
-from broker.wire.deployments import DeploymentState
+from broker.wire.certificates.deployments import DeploymentState
+from broker.wire.hosts.roster import MembersView
 from broker.wire.ids import DeliveryState
-from broker.wire.roster import MembersView
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.cli.fake_console import FakeConsole
 from tests.support.cli.sample_views import member

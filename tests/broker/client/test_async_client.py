@@ -17,13 +17,13 @@ from broker.common.errors import (
     UnsupportedVersionError,
 )
 from broker.common.runtime.paths import Paths
-from broker.wire.audit import AuditView, ListAudit
 from broker.wire.base import Ack, Reply
+from broker.wire.cluster.audit import AuditView, ListAudit
 from broker.wire.events import RoleChanged, RosterChanged
 from broker.wire.ids import Service
-from broker.wire.liveness import Goodbye, RegisterWorker, WorkerHeartbeat
 from broker.wire.node import GetNode, NodeView
-from broker.wire.work import ReleaseLease
+from broker.wire.processes.liveness import Goodbye, RegisterWorker, WorkerHeartbeat
+from broker.wire.processes.work import ReleaseLease
 from tests.support.polling import FOREVER_MS, PATIENCE_MS, PATIENCE_S, eventually
 from tests.support.stub_broker import StubBroker
 

@@ -16,9 +16,9 @@ from broker.common.runtime.sockets import bind_tcp, create_router_for_remote_wor
 from broker.common.runtime.zmq_curve_keys import generate_key_pair
 from broker.server.subsystems import Subsystems
 from broker.wire.ids import Service
-from broker.wire.liveness import WorkerHeartbeat
 from broker.wire.node import GetNode, NodeView
-from broker.wire.work import LeaseWork
+from broker.wire.processes.liveness import WorkerHeartbeat
+from broker.wire.processes.work import LeaseWork
 from tests.support.mesh.threaded_broker import LOOPBACK, ThreadedBroker
 from tests.support.polling import FOREVER_MS, PATIENCE_S, eventually
 from tests.support.ports import reserve_ports

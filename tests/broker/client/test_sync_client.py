@@ -22,14 +22,14 @@ from broker.common.errors import (
 )
 from broker.common.runtime.paths import Paths
 from broker.common.runtime.sockets import format_ipc_endpoint
-from broker.wire.audit import AuditView, ListAudit
 from broker.wire.base import Ack, ErrorReply, Reply
+from broker.wire.cluster.audit import AuditView, ListAudit
 from broker.wire.codec import MESSAGE_BYTES_MAX, WIRE_VERSION, encode
 from broker.wire.ids import Service
-from broker.wire.liveness import Goodbye, RegisterWorker, WorkerHeartbeat
 from broker.wire.messages import ReplyEnvelope
 from broker.wire.node import GetNode, GetStatus, NodeView
-from broker.wire.work import CompleteWork, RekeyResult, ReleaseLease
+from broker.wire.processes.liveness import Goodbye, RegisterWorker, WorkerHeartbeat
+from broker.wire.processes.work import CompleteWork, RekeyResult, ReleaseLease
 from tests.support.polling import FOREVER_MS, PATIENCE_MS, eventually
 from tests.support.stub_broker import StubBroker, make_unenrolled_node_view
 

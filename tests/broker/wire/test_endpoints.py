@@ -12,13 +12,13 @@ from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
 from broker.wire import api, messages
-from broker.wire.approval import DecideApproval
+from broker.wire.authority.key_slots import AddKeySlot
 from broker.wire.base import Ack, RedactedRepr
-from broker.wire.failover import StepDown
+from broker.wire.cluster.failover import StepDown
+from broker.wire.hosts.approval import DecideApproval
+from broker.wire.hosts.roster import GetMember
 from broker.wire.ids import Service
-from broker.wire.key_slots import AddKeySlot
-from broker.wire.notifications import SendTestNotification
-from broker.wire.roster import GetMember
+from broker.wire.monitoring.notifications import SendTestNotification
 from tests.support.sample_messages import REQUESTS, make_sample_message
 
 CALLER = {"operator": "ann", "own_guests_only": True, "by_token_or_session": True, "by_page": True}

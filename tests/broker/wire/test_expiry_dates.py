@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from broker.common.units import UnixSeconds
-from broker.wire.expiry_dates import (
+from broker.wire.certificates.expiry_dates import (
     EarliestHostExpiry,
     ExpiringPart,
     ExpiryDates,

@@ -6,9 +6,9 @@ from typing import get_args
 
 import pytest
 
-from broker.wire import fact_levels
-from broker.wire.fact_levels import CURRENT_LEVEL, FIELD_LEVELS, OPEN_LEVEL
-from broker.wire.facts import AnyFact, GuestCreated, KitReplaced
+from broker.wire.journal import fact_levels
+from broker.wire.journal.fact_levels import CURRENT_LEVEL, FIELD_LEVELS, OPEN_LEVEL
+from broker.wire.journal.facts import AnyFact, GuestCreated, KitReplaced
 
 ROOT = Path(__file__).parents[3]
 PINS = tomllib.loads((ROOT / "tests/broker/wire/fact_levels.toml").read_text())

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from broker.common.errors import InviteMalformedError
 from broker.common.units import UnixSeconds
-from broker.wire.invite import PREFIX, TEXT_LENGTH_MAX, decode_invite, encode_invite
+from broker.wire.hosts.invite import PREFIX, TEXT_LENGTH_MAX, decode_invite, encode_invite
 from broker.wire.mesh_api import InviteTicket
 from tests.support.sample_messages import make_message_strategy
 

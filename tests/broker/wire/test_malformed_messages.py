@@ -10,10 +10,10 @@ from hypothesis import strategies as st
 from broker.common import errors
 from broker.wire import codec
 from broker.wire.events import RosterChanged
+from broker.wire.hosts.roster import SignedTrustBundle
 from broker.wire.ids import Service
-from broker.wire.liveness import Goodbye, RegisterWorker
 from broker.wire.messages import RequestEnvelope
-from broker.wire.roster import SignedTrustBundle
+from broker.wire.processes.liveness import Goodbye, RegisterWorker
 from contrib.generate.golden import REQUEST_ID, load_golden_encodings
 
 CALL = RequestEnvelope(request_id=REQUEST_ID, ttl_ms=5000, request=Goodbye(reason="stopping"))

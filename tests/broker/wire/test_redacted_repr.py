@@ -11,7 +11,7 @@ import broker.wire
 from broker.wire import messages
 from broker.wire.base import RedactedRepr
 from broker.wire.ids import UnixSeconds
-from broker.wire.tokens import TokenCreated
+from broker.wire.people.tokens import TokenCreated
 
 SECRET_FIELD_NAMES = frozenset(
     {
@@ -37,7 +37,7 @@ def find_structs_with_secret_fields() -> Iterator[type[msgspec.Struct]]:
     for endpoint in messages.ENDPOINTS:
         if endpoint.body and SECRET_FIELD_NAMES & set(endpoint.body_fields):
             yield endpoint.body
-    for module in pkgutil.iter_modules(broker.wire.__path__, "broker.wire."):
+    for module in pkgutil.walk_packages(broker.wire.__path__, "broker.wire."):
         for candidate in vars(importlib.import_module(module.name)).values():
             if (
                 isinstance(candidate, type)

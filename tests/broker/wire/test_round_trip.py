@@ -7,7 +7,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from broker.wire import mesh_api, node, roster
+from broker.wire import mesh_api, node
 from broker.wire.codec import (
     VERSION_FRAME,
     WIRE_VERSION,
@@ -20,6 +20,7 @@ from broker.wire.codec import (
     encode_journal_record,
     encode_untagged_struct,
 )
+from broker.wire.hosts import roster
 from broker.wire.messages import AnyEvent, AnyReply, AnyRequest, ReplyEnvelope, RequestEnvelope
 from contrib.generate.golden import (
     BODIES,
@@ -39,7 +40,7 @@ from tests.support.sample_messages import (
 )
 
 if TYPE_CHECKING:
-    from broker.wire.facts import AnyFact
+    from broker.wire.journal.facts import AnyFact
 
 QUICK = settings(max_examples=6, deadline=None, suppress_health_check=list(HealthCheck))
 JSON_BODIES = (

@@ -3,7 +3,7 @@
 import pytest
 
 from broker.common.display import standby_text
-from broker.wire.failover import get_state_code
+from broker.wire.cluster.failover import get_state_code
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ import re
 from collections.abc import Sequence
 
 from broker.server.engine.core.state import CHANGES_MAX
-from broker.wire.problems import PROBLEMS_MAX
+from broker.wire.monitoring.problems import PROBLEMS_MAX
 from tests.models.churn.resource_measurement import find_entries_that_grew
 from tests.models.churn.simulation import ResourceSnapshot
 

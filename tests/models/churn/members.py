@@ -10,16 +10,19 @@ from functools import partial
 from broker.common.clock import wall_clock_s
 from broker.common.errors import MeshError
 from broker.wire.base import Ack
-from broker.wire.enrollment import (
+from broker.wire.hosts.enrollment import (
     CreateInvite,
     InviteView,
     IssuedCertificateChain,
     JoinAnswer,
     RevokeInvite,
 )
-from broker.wire.ids import Service
-from broker.wire.renewal import RenewalAnswer, RenewCallerCertificate, ReportInstalledCertificate
-from broker.wire.roster import (
+from broker.wire.hosts.renewal import (
+    RenewalAnswer,
+    RenewCallerCertificate,
+    ReportInstalledCertificate,
+)
+from broker.wire.hosts.roster import (
     HeartbeatAnswer,
     LeaveMesh,
     MemberView,
@@ -28,6 +31,7 @@ from broker.wire.roster import (
     RevocationAnswer,
     RevokeMember,
 )
+from broker.wire.ids import Service
 from tests.support.mesh.in_process_broker import (
     get_issued_certificate,
     make_csr,

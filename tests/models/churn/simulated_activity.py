@@ -9,10 +9,11 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.twofactor.totp import TOTP
 
 from broker.common.clock import wall_clock_s
-from broker.wire.approval import ApprovalView, DecideApproval
-from broker.wire.backup import BackupView, TakeBackup
 from broker.wire.base import Ack, Reply, Request
-from broker.wire.enrollment import (
+from broker.wire.cluster.backup import BackupView, TakeBackup
+from broker.wire.cluster.failover import StepDown, StepDownAnswer
+from broker.wire.hosts.approval import ApprovalView, DecideApproval
+from broker.wire.hosts.enrollment import (
     CACertificatesAndCRLsReply,
     CRLInstalled,
     GetCACertificatesAndCRLs,
@@ -21,12 +22,11 @@ from broker.wire.enrollment import (
     JoinAnswer,
     PollPendingJoinRequest,
 )
-from broker.wire.failover import StepDown, StepDownAnswer
+from broker.wire.hosts.renewal import RenewalAnswer, RenewWithLease, StartRekey
+from broker.wire.hosts.roster import RevokeMember
 from broker.wire.ids import Service
-from broker.wire.renewal import RenewalAnswer, RenewWithLease, StartRekey
-from broker.wire.roster import RevokeMember
-from broker.wire.tokens import AuthenticateAPIToken, CreateToken, RevokeToken, TokenView
-from broker.wire.work import (
+from broker.wire.people.tokens import AuthenticateAPIToken, CreateToken, RevokeToken, TokenView
+from broker.wire.processes.work import (
     ApprovalResult,
     CompleteWork,
     GenerateKeyAndCSR,

@@ -13,8 +13,8 @@ from pathlib import Path
 import msgspec
 
 from broker.common.errors import MeshError
+from broker.wire.authority.policy import PolicyPatch, PolicyView, SetPolicy
 from broker.wire.ids import Service
-from broker.wire.policy import PolicyPatch, PolicyView, SetPolicy
 from tests.models.churn import resource_measurement
 from tests.models.churn.members import LIVE_MEMBERS, SimulatedMembers
 from tests.models.churn.resource_measurement import Census

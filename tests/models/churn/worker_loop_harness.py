@@ -17,16 +17,14 @@ from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
 from broker.common.units import UnixSeconds
 from broker.wire.base import Ack, Reply, Request
-from broker.wire.failover_probes import (
+from broker.wire.cluster.failover_probes import (
     FailoverPlan,
     GetFailoverPlan,
     HelloAnswer,
     ReportProbeResults,
 )
-from broker.wire.ids import Service
-from broker.wire.node import GetNode, NodeEndpoint
-from broker.wire.replication import GetRosterSyncPlan, RosterSyncPlan
-from broker.wire.roster import (
+from broker.wire.cluster.replication import GetRosterSyncPlan, RosterSyncPlan
+from broker.wire.hosts.roster import (
     GetHeartbeatPlan,
     HeartbeatAnswer,
     HeartbeatPlan,
@@ -35,6 +33,8 @@ from broker.wire.roster import (
     SignedTrustBundle,
     TrustBundleInstalled,
 )
+from broker.wire.ids import Service
+from broker.wire.node import GetNode, NodeEndpoint
 from tests.models.churn import resource_measurement
 from tests.models.churn.resource_measurement import Census
 from tests.support.ports import reserve_ports

@@ -15,21 +15,21 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from broker.server.engine.core.dispatch import IncomingMessage
 from broker.wire import codec
-from broker.wire.authority import (
+from broker.wire.authority.ca import (
     ReissueIssuingCertificate,
     RenewIssuingCertificate,
     UnlockAuthority,
 )
-from broker.wire.backup import TakeBackup
+from broker.wire.authority.key_slots import AddKeySlot, RemoveKeySlot, UnlockWithTOTP
+from broker.wire.authority.rollover import FinishRollover, StartRollover
 from broker.wire.base import ErrorReply, Request
-from broker.wire.enrollment import CreateInvite, InviteView, JoinAnswer
-from broker.wire.failover import PromoteNode, StepDown
+from broker.wire.cluster.backup import TakeBackup
+from broker.wire.cluster.failover import PromoteNode, StepDown
+from broker.wire.hosts.enrollment import CreateInvite, InviteView, JoinAnswer
+from broker.wire.hosts.renewal import RenewCallerCertificate
+from broker.wire.hosts.roster import LeaveMesh, RecordHeartbeat, RevokeMember, WhoAmI
 from broker.wire.ids import Service
-from broker.wire.key_slots import AddKeySlot, RemoveKeySlot, UnlockWithTOTP
 from broker.wire.messages import ReplyEnvelope, RequestEnvelope
-from broker.wire.renewal import RenewCallerCertificate
-from broker.wire.rollover import FinishRollover, StartRollover
-from broker.wire.roster import LeaveMesh, RecordHeartbeat, RevokeMember, WhoAmI
 from contrib.generate.golden import REQUEST_ID
 from tests.models.fuzz.scratch import get_scratch_dir
 from tests.models.fuzz.target import FuzzTarget

@@ -16,11 +16,11 @@ from broker.common.runtime.metrics import MetricsRecorder
 from broker.common.settings.sections import Settings
 from broker.common.units import UnixSeconds
 from broker.wire.api import get_endpoint
-from broker.wire.authority import UnlockAuthority
+from broker.wire.authority.ca import UnlockAuthority
 from broker.wire.base import Reply, Request
 from broker.wire.codec import encode
+from broker.wire.hosts.roster import AuthenticatedPeer
 from broker.wire.messages import RequestEnvelope
-from broker.wire.roster import AuthenticatedPeer
 from tests.models.fuzz.target import FuzzTarget
 from tests.models.fuzz.targets_node import get_scratch_node_paths
 from tests.support.sample_messages import make_sample_message

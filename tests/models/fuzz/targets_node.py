@@ -31,9 +31,9 @@ from broker.server.engine.node.ledger_factory import (
 )
 from broker.server.engine.node.membership import read_membership
 from broker.server.rules.pki.authority import der_to_pem
+from broker.wire.cluster.failover_probes import DiscoveredMDNSService
 from broker.wire.codec import encode_untagged_struct
 from broker.wire.console_api import HookRun
-from broker.wire.failover_probes import DiscoveredMDNSService
 from broker.wire.node import Membership
 from tests.models.fuzz.scratch import get_scratch_dir, write_scratch_file
 from tests.models.fuzz.target import FuzzTarget

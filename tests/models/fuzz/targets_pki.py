@@ -60,10 +60,8 @@ from broker.server.rules.pki.signed_statements import (
 )
 from broker.server.rules.policy import rules
 from broker.server.rules.policy.rules import build_policy_allowed_host_sans, require_sans_allowed
-from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
-from broker.wire.policy import Policy
-from broker.wire.roster import SignedTrustBundle, TrustBundleContents
-from broker.wire.signed_statements import (
+from broker.wire.authority.policy import Policy
+from broker.wire.cluster.signed_statements import (
     JournalHeadPosition,
     JournalHeadStatement,
     MemberNameStatement,
@@ -74,6 +72,8 @@ from broker.wire.signed_statements import (
     SignedPrimaryHeartbeat,
     SignedRenewalAuthorization,
 )
+from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
+from broker.wire.hosts.roster import SignedTrustBundle, TrustBundleContents
 from tests.models.fuzz.scratch import get_scratch_dir, write_scratch_file
 from tests.models.fuzz.target import FuzzTarget
 from tests.support.pki import factories

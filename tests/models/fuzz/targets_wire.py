@@ -26,21 +26,11 @@ from broker.server.engine.processes.logic.remote import (
 )
 from broker.server.rules.policy.renewal_schedule import RenewalRateLimiter
 from broker.wire import codec
-from broker.wire.audit import AuditLogEntry
+from broker.wire.authority.key_slots import KeyShareReply
 from broker.wire.base import Body, Message
-from broker.wire.enrollment import JoinAnswer, PublicMeshInfoReply
-from broker.wire.failover_probes import HelloAnswer
-from broker.wire.hash_chain import (
-    GENESIS,
-    decode_record_fields_for_display,
-    row_hash,
-    verify_audit_export,
-)
-from broker.wire.invite import PREFIX, decode_invite, encode_invite
-from broker.wire.key_slots import KeyShareReply
-from broker.wire.mesh_api import InviteTicket, ProblemDocument
-from broker.wire.renewal import CertificateInstallReply, RekeyCSRReply, RenewalAnswer
-from broker.wire.replication import (
+from broker.wire.cluster.audit import AuditLogEntry
+from broker.wire.cluster.failover_probes import HelloAnswer
+from broker.wire.cluster.replication import (
     EncryptedCAKeyPackage,
     JournalPage,
     JournalPosition,
@@ -49,8 +39,18 @@ from broker.wire.replication import (
     UnreplicatedEntryBatch,
     UnreplicatedJournalEntry,
 )
-from broker.wire.roster import HeartbeatAnswer, TrustBundleReply
-from broker.wire.signed_statements import SignedJournalHead
+from broker.wire.cluster.signed_statements import SignedJournalHead
+from broker.wire.hosts.enrollment import JoinAnswer, PublicMeshInfoReply
+from broker.wire.hosts.invite import PREFIX, decode_invite, encode_invite
+from broker.wire.hosts.renewal import CertificateInstallReply, RekeyCSRReply, RenewalAnswer
+from broker.wire.hosts.roster import HeartbeatAnswer, TrustBundleReply
+from broker.wire.journal.hash_chain import (
+    GENESIS,
+    decode_record_fields_for_display,
+    row_hash,
+    verify_audit_export,
+)
+from broker.wire.mesh_api import InviteTicket, ProblemDocument
 from contrib.generate.golden import load_golden_encodings
 from tests.models.fuzz.scratch import write_scratch_file
 from tests.models.fuzz.target import FuzzTarget

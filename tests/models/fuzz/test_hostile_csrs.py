@@ -19,7 +19,7 @@ from cryptography.x509.oid import NameOID
 from broker.common.errors import CSRRejectedError, MeshError
 from broker.server.rules.pki.chain import encode_public_key_info
 from broker.server.rules.pki.csr import REQUEST_BYTES_MAX, parse_csr
-from broker.wire.enrollment import CreateInvite, InviteView, JoinAnswer
+from broker.wire.hosts.enrollment import CreateInvite, InviteView, JoinAnswer
 from broker.wire.ids import Service
 from tests.models.fuzz.target import CPU_MS_MAX
 from tests.models.fuzz.targets_pki import parse_check_and_lint_csr

@@ -21,11 +21,9 @@ from broker.common.settings.loading import parse_settings
 from broker.server.rules.policy.rules import validate_endpoint
 from broker.server.subcommands.create import create_mesh
 from broker.wire.base import Reply, Request
-from broker.wire.enrollment import CreateInvite, InviteView, JoinAnswer, JoinMeshRequest
-from broker.wire.failover import NominateStandby
-from broker.wire.ids import Service
-from broker.wire.remote_workers import AuthorizeRemoteWorker
-from broker.wire.roster import (
+from broker.wire.cluster.failover import NominateStandby
+from broker.wire.hosts.enrollment import CreateInvite, InviteView, JoinAnswer, JoinMeshRequest
+from broker.wire.hosts.roster import (
     ListMembers,
     MembersView,
     RecordHeartbeat,
@@ -33,6 +31,8 @@ from broker.wire.roster import (
     RenameMember,
     RevokeMember,
 )
+from broker.wire.ids import Service
+from broker.wire.processes.remote_workers import AuthorizeRemoteWorker
 from tests.support.mesh.in_process_broker import (
     InProcessBroker,
     get_issued_certificate,

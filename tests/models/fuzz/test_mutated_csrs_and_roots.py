@@ -21,7 +21,7 @@ from broker.common.certfiles.describe import describe_file
 from broker.common.certfiles.loader import load_pki_file
 from broker.common.errors import CSRRejectedError, FileRejectedError
 from broker.server.rules.pki.csr import parse_csr
-from broker.wire.authority import CAInfoView, GetCAInfo
+from broker.wire.authority.ca import CAInfoView, GetCAInfo
 from broker.wire.ids import Service
 from tests.support.mesh import external_root_helpers as roots
 from tests.support.mesh.ca_lifetime_helpers import issue_server_certificate

@@ -28,10 +28,10 @@ from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import LogSettings, NotifySettings, Settings
 from broker.common.units import UnixSeconds
 from broker.wire.base import Message
-from broker.wire.failover_probes import DiscoveredMDNSService
+from broker.wire.cluster.failover_probes import DiscoveredMDNSService
+from broker.wire.monitoring.notifications import Notification
 from broker.wire.node import Membership
-from broker.wire.notifications import Notification
-from broker.wire.work import RequestApproval
+from broker.wire.processes.work import RequestApproval
 from tests.support.cli.cli_runner import CommandResult
 from tests.support.cli.fake_console import FakeConsole, running_fake_console
 from tests.support.polling import eventually

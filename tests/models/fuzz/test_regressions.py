@@ -11,9 +11,9 @@ from broker.server.engine.node.logic.certificate import LocalCertificateState
 from broker.server.rules.pki.crl import CRLS_MAX, parse_pem_crls
 from broker.wire.base import Ack
 from broker.wire.console_api import HookRun
+from broker.wire.hosts.renewal import ReportOwnCertificate
 from broker.wire.ids import Service
 from broker.wire.json_files import decode_json
-from broker.wire.renewal import ReportOwnCertificate
 from tests.models.fuzz.target import run_fuzz_target
 from tests.models.fuzz.targets import TARGETS
 from tests.models.fuzz.targets_pki import _make_sample_crl_pem

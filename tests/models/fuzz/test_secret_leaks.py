@@ -31,7 +31,7 @@ from broker.server.authority.keys.vault import load_ca_key_directory
 from broker.server.rules.pki.recovery_kit import parse_recovery_secret
 from broker.server.rules.pki.seal import decrypt_root_key, unlock_ca_keys_with_passphrase
 from broker.server.rules.pki.totp import DIGITS, STEP_S
-from broker.wire.invite import decode_invite
+from broker.wire.hosts.invite import decode_invite
 from tests.models.fuzz.leak_scanner import (
     ProcessLeakMonitor,
     TrackedSecret,

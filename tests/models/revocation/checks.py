@@ -6,12 +6,16 @@ from contextlib import suppress
 from broker.common.errors import MeshError, WithheldError
 from broker.server.authority.revocation.limits import NOUNS
 from broker.server.engine.node.logic.revocations import is_enforced_list
-from broker.wire.guests import GuestsView, ListGuests
+from broker.wire.certificates.guests import GuestsView, ListGuests
+from broker.wire.certificates.inventory import (
+    CertificateListEntry,
+    CertificatesView,
+    ListCertificates,
+)
 from broker.wire.ids import Service
-from broker.wire.inventory import CertificateListEntry, CertificatesView, ListCertificates
-from broker.wire.metrics import GetMetrics, Metric, MetricsView
+from broker.wire.monitoring.metrics import GetMetrics, Metric, MetricsView
 from broker.wire.node import GetStatus, StatusView
-from broker.wire.ssh_trust import SSHRevocations, SSHTrust
+from broker.wire.people.ssh_trust import SSHRevocations, SSHTrust
 from tests.models.revocation.model import Run, generate_key
 from tests.support.mesh.in_process_mesh import InProcessNode
 from tests.support.mesh.ssh_helpers import get_trust, is_refused

@@ -1,7 +1,7 @@
 """The event in which a copy of the CA's disk runs at another address."""
 
 from broker.server.cluster.failover.twin_state import CONTACT_TIMEOUT_MS
-from broker.wire.failover import PromoteNode, PromotionAnswer
+from broker.wire.cluster.failover import PromoteNode, PromotionAnswer
 from broker.wire.ids import Service
 from tests.models.revocation.model import Run
 from tests.support.mesh.copied_mesh import COPY, CopiedMesh, find_clone_problem, is_held

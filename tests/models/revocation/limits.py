@@ -9,7 +9,7 @@ from broker.server.authority.keys.state import AuthorityState
 from broker.server.authority.revocation.kinds import KINDS
 from broker.server.authority.signing import bundle
 from broker.server.engine.node.logic import revocations
-from broker.wire.roster import TrustBundleContents
+from broker.wire.hosts.roster import TrustBundleContents
 
 
 @contextmanager

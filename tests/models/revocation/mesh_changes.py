@@ -6,7 +6,7 @@ Like the events of `Run`, each starts with a settled mesh.
 from collections.abc import Callable
 
 from broker.wire.base import Ack
-from broker.wire.failover import RemoveStandby
+from broker.wire.cluster.failover import RemoveStandby
 from broker.wire.ids import Service
 from tests.models.revocation.model import Run, generate_key
 from tests.support.mesh.addressed_mesh import AddressedMesh

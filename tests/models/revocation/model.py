@@ -15,11 +15,11 @@ from msgspec.structs import replace
 
 from broker.common.errors import MeshError
 from broker.server.ledger.rows import JournalHead
+from broker.wire.cluster.failover import ListMergeConflictReviews, MergeConflictListView
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
-from broker.wire.failover import ListMergeConflictReviews, MergeConflictListView
+from broker.wire.hosts.roster import SignedTrustBundle
 from broker.wire.ids import Service
-from broker.wire.revocation_reports import ReportRevocations, RevocationProof, RevocationsAdopted
-from broker.wire.roster import SignedTrustBundle
+from broker.wire.revocation.reports import ReportRevocations, RevocationProof, RevocationsAdopted
 from tests.support.mesh.backup_helpers import take_backup
 from tests.support.mesh.in_process_mesh import InProcessNode
 from tests.support.mesh.ssh_helpers import revoke_ca

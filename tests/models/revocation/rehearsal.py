@@ -4,12 +4,12 @@ import shutil
 from contextlib import closing
 
 from broker.common.errors import MeshError
-from broker.wire.backup import GetRestorePollPlan, TakeBackup
 from broker.wire.base import Reply
-from broker.wire.failover import PromoteNode
+from broker.wire.cluster.backup import GetRestorePollPlan, TakeBackup
+from broker.wire.cluster.failover import PromoteNode
+from broker.wire.hosts.roster import GetTrustBundle
 from broker.wire.ids import Service
 from broker.wire.reasons import Reason
-from broker.wire.roster import GetTrustBundle
 from tests.models.revocation.model import Run
 from tests.support.mesh import rehearsal
 from tests.support.mesh.backup_helpers import take_backup

@@ -2,7 +2,7 @@
 
 import shutil
 
-from broker.wire.failover import PromoteNode, PromotionAnswer
+from broker.wire.cluster.failover import PromoteNode, PromotionAnswer
 from broker.wire.ids import Service
 from tests.models.revocation.mesh_changes import HEAL_MS
 from tests.models.revocation.model import Run

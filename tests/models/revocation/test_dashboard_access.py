@@ -7,10 +7,10 @@ import pytest
 
 from broker.common.errors import BadCredentialError, ConflictError
 from broker.server.rules.pki.authority import compute_sha256_fingerprint
-from broker.wire import dashboard as wire
-from broker.wire.enrollment import IssuedCertificateChain
-from broker.wire.fact_levels import SSH_LEVEL
+from broker.wire.hosts.enrollment import IssuedCertificateChain
 from broker.wire.ids import Scope, Service
+from broker.wire.journal.fact_levels import SSH_LEVEL
+from broker.wire.people import dashboard as wire
 from tests.support.mesh import rollover_steps
 from tests.support.mesh.backup_helpers import take_backup
 from tests.support.mesh.in_process_broker import make_csr

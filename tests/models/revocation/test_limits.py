@@ -8,13 +8,17 @@ from broker.server.authority.revocation.kinds import KINDS
 from broker.server.authority.revocation.limits import NOUNS, cut_to_fit
 from broker.server.engine.node.logic import revocations
 from broker.wire.base import Ack
+from broker.wire.certificates.guests import (
+    GuestCertificateIssued,
+    IssueGuestCertificate,
+    RevokeGuest,
+)
+from broker.wire.certificates.inventory import CertificateRevocation, RevokeCertificate
+from broker.wire.cluster.failover import ListMergeConflictReviews, MergeConflictListView
 from broker.wire.codec import MESSAGE_BYTES_MAX, encode_untagged_struct
-from broker.wire.failover import ListMergeConflictReviews, MergeConflictListView
-from broker.wire.guests import GuestCertificateIssued, IssueGuestCertificate, RevokeGuest
 from broker.wire.ids import Service
-from broker.wire.inventory import CertificateRevocation, RevokeCertificate
 from broker.wire.node import GetStatus, StatusView
-from broker.wire.ssh_formats import hash_public_key
+from broker.wire.people.ssh_formats import hash_public_key
 from tests.support.mesh.backup_helpers import (
     restore_node_from_backup,
     run_until_restored_node_is_primary,

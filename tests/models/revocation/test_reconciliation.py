@@ -12,11 +12,11 @@ from broker.common.errors import BundleRejectedError, NotAMemberError, Throttled
 from broker.server.engine.node.logic import revocations
 from broker.server.holders.revocation_publishing.member_reports import REPORT_QUOTA
 from broker.wire.base import Ack
-from broker.wire.enrollment import CreateInvite, InviteView, JoinAnswer, RevokeInvite
-from broker.wire.failover import RemoveStandby
-from broker.wire.guests import RevokeGuest
+from broker.wire.certificates.guests import RevokeGuest
+from broker.wire.cluster.failover import RemoveStandby
+from broker.wire.hosts.enrollment import CreateInvite, InviteView, JoinAnswer, RevokeInvite
 from broker.wire.ids import Service
-from broker.wire.revocation_reports import ReportRevocations, RevocationProof, RevocationsAdopted
+from broker.wire.revocation.reports import ReportRevocations, RevocationProof, RevocationsAdopted
 from tests.models.revocation.model import generate_key
 from tests.support.mesh import guest_helpers as guests
 from tests.support.mesh.backup_helpers import take_backup

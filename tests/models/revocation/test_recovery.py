@@ -12,21 +12,18 @@ from broker.server.authority.revocation import adoption
 from broker.server.authority.revocation.memory import LOCAL_STILL_REVOKED
 from broker.server.engine.node.logic import revocations
 from broker.server.rules.pki.bundle import sign_bundle
-from broker.wire import guests
 from broker.wire.base import Ack, Body, Reply
-from broker.wire.codec import encode_untagged_struct
-from broker.wire.enrollment import CACertificatesAndCRLsReply, GetCACertificatesAndCRLs
-from broker.wire.facts import CertificateDeploymentReported
-from broker.wire.failover import (
+from broker.wire.certificates import guests
+from broker.wire.cluster.failover import (
     CloseMergeConflictReview,
     ListMergeConflictReviews,
     MergeConflictListEntry,
     MergeConflictListView,
 )
-from broker.wire.ids import Service
-from broker.wire.node import GetStatus, StatusView
-from broker.wire.revocation_reports import ReportRevocations, RevocationProof, RevocationsAdopted
-from broker.wire.roster import (
+from broker.wire.cluster.signed_statements import JournalHeadPosition
+from broker.wire.codec import encode_untagged_struct
+from broker.wire.hosts.enrollment import CACertificatesAndCRLsReply, GetCACertificatesAndCRLs
+from broker.wire.hosts.roster import (
     RenameMember,
     RevocationAnswer,
     RevokeMember,
@@ -34,8 +31,11 @@ from broker.wire.roster import (
     WhoAmI,
     WhoAmIAnswer,
 )
-from broker.wire.signed_statements import JournalHeadPosition
-from broker.wire.tokens import CreateToken, RevokeToken, TokenView
+from broker.wire.ids import Service
+from broker.wire.journal.facts import CertificateDeploymentReported
+from broker.wire.node import GetStatus, StatusView
+from broker.wire.people.tokens import CreateToken, RevokeToken, TokenView
+from broker.wire.revocation.reports import ReportRevocations, RevocationProof, RevocationsAdopted
 from tests.models.revocation.model import generate_key
 from tests.support.mesh.backup_helpers import take_backup
 from tests.support.mesh.failover_helpers import copy_crls, get_ca_certificates_and_crls

@@ -8,7 +8,7 @@ handshakes fail, and mDNS announcements never reach the election.
 from typing import TYPE_CHECKING
 
 from broker.server.rules.failover_election.inputs import JournalTermAndSequence
-from broker.wire.signed_statements import PrimaryHeartbeat
+from broker.wire.cluster.signed_statements import PrimaryHeartbeat
 from tests.models.sim.signed_statements import ForgedHeartbeat, Gossip, SignedJournalHead
 
 if TYPE_CHECKING:

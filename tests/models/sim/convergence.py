@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from broker.wire.facts import InviteUsed, MemberJoined, MemberRevoked
+from broker.wire.journal.facts import InviteUsed, MemberJoined, MemberRevoked
 from tests.models.sim.ledger import SimJournalRow
 
 if TYPE_CHECKING:

@@ -18,7 +18,7 @@ from broker.server.rules.failover_election.phases import (
     PromoteEffect,
     TransitionReason,
 )
-from broker.wire.facts import InviteUsed, MemberRevoked, RecordMergedFromFormerPrimary
+from broker.wire.journal.facts import InviteUsed, MemberRevoked, RecordMergedFromFormerPrimary
 from tests.models.sim.convergence import ConvergenceChecker
 from tests.models.sim.ledger import SimJournalRow
 from tests.models.sim.signed_statements import SignedJournalHead

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from broker.common.units import UnixSeconds
 from broker.server.cluster.replication.logic.conflict_resolution import UnreplicatedEntry
 from broker.wire.codec import decode_journal_record, encode_journal_record
-from broker.wire.facts import (
+from broker.wire.journal.facts import (
     AnyFact,
     InviteUsed,
     MemberJoined,
@@ -19,7 +19,11 @@ from broker.wire.facts import (
     RecordMergedFromFormerPrimary,
     RecordOrigin,
 )
-from broker.wire.stamp import LogicalTimestamp, StampedFact, get_original_logical_timestamp
+from broker.wire.journal.logical_timestamps import (
+    LogicalTimestamp,
+    TimestampedFact,
+    get_original_logical_timestamp,
+)
 
 HASH_MASK = (1 << 61) - 1
 ONE_BY_ONE = 8
@@ -202,7 +206,7 @@ class SimLedger:
         """Return whether row `origin` is in this journal, directly or via a split-brain merge."""
         return int(origin.hash, 16) in self.hashes
 
-    def find_potential_conflicts(self, _fact: AnyFact) -> Iterable[StampedFact]:
+    def find_potential_conflicts(self, _fact: AnyFact) -> Iterable[TimestampedFact]:
         """Return every journal record as a conflict candidate for the split-brain merge."""
         return self.stamped.items()
 

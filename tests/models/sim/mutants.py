@@ -33,7 +33,7 @@ from broker.server.rules.failover_election.leader_heartbeats import (
 from broker.server.rules.failover_election.pause_detection import PauseDetector
 from broker.server.rules.failover_election.phases import Effect, HandOverEffect, TransitionReason
 from broker.server.rules.failover_election.standby_progress import StandbyProgressTracker
-from broker.wire.signed_statements import KeyHolderRoleReport, PrimaryHeartbeat
+from broker.wire.cluster.signed_statements import KeyHolderRoleReport, PrimaryHeartbeat
 from tests.models.sim.fault_injection import ALL_FAULTS, FaultProfile
 from tests.models.sim.ledger import SimJournalRow, SimLedger
 from tests.models.sim.node import Node

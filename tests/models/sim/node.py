@@ -21,14 +21,14 @@ from broker.server.rules.failover_election.phases import (
     TransitionReason,
 )
 from broker.server.rules.failover_election.standby_progress import StandbyProgressTracker
-from broker.wire.facts import (
+from broker.wire.cluster.signed_statements import BOOT_BITS, KeyHolderRoleReport, PrimaryHeartbeat
+from broker.wire.journal.facts import (
     AnyFact,
     FailoverPromoted,
     PrimarySteppedDown,
     ProvisionalPrimaryConfirmed,
 )
-from broker.wire.signed_statements import BOOT_BITS, KeyHolderRoleReport, PrimaryHeartbeat
-from broker.wire.stamp import LogicalTimestamp
+from broker.wire.journal.logical_timestamps import LogicalTimestamp
 from tests.models.sim.ledger import JournalPosition, SimJournalRow, compute_journal_row_hash
 from tests.models.sim.machine import Machine
 from tests.models.sim.signed_statements import Gossip, SignedJournalHead, drop_forged_statements

@@ -3,12 +3,12 @@
 from typing_extensions import override
 
 from broker.common.units import Millis
-from broker.server.rules.failover_election.attendance import Attendance
+from broker.server.rules.failover_election.attendance import HostAbsenceTracker
+from broker.wire.cluster.signed_statements import KeyHolderRoleReport
 from broker.wire.ids import Role
-from broker.wire.signed_statements import KeyHolderRoleReport
 
 
-class NoAttendance(Attendance):
+class NoAttendance(HostAbsenceTracker):
     """Never learns that a host is away or has stopped."""
 
     @override

@@ -3,7 +3,7 @@
 from typing import NamedTuple
 
 from broker.server.rules.failover_election.inputs import JournalTermAndSequence
-from broker.wire.signed_statements import PrimaryHeartbeat
+from broker.wire.cluster.signed_statements import PrimaryHeartbeat
 
 
 class SignedJournalHead(NamedTuple):

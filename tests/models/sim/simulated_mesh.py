@@ -17,11 +17,11 @@ from broker.server.rules.failover_election.inputs import (
     PersistedElectionState,
 )
 from broker.server.rules.failover_election.phases import Phase
-from broker.wire.facts import MemberJoined, MemberRevoked
+from broker.wire.cluster.signed_statements import KeyHolderRoleReport
 from broker.wire.ids import Role
+from broker.wire.journal.facts import MemberJoined, MemberRevoked
+from broker.wire.journal.logical_timestamps import LogicalTimestamp
 from broker.wire.node import NodeEndpoint
-from broker.wire.signed_statements import KeyHolderRoleReport
-from broker.wire.stamp import LogicalTimestamp
 from tests.models.sim.compromised_member import CompromisedMember
 from tests.models.sim.invariant_oracle import Oracle
 from tests.models.sim.ledger import SimJournalRow, SimLedger, compute_journal_row_hash

@@ -26,7 +26,7 @@ from broker.server.rules.failover_election.phases import (
     PromoteEffect,
     TransitionReason,
 )
-from broker.wire.signed_statements import KeyHolderRoleReport, PrimaryHeartbeat
+from broker.wire.cluster.signed_statements import KeyHolderRoleReport, PrimaryHeartbeat
 
 RULES = ElectionConfig(ElectionTiming(5_000, 30_000, 10_000))
 HOSTS = ("a", "b", "c")

@@ -5,7 +5,7 @@ from itertools import permutations
 import pytest
 
 from broker.server.rules.failover_election.inputs import ElectionConfig, ElectionTiming
-from broker.wire.facts import MemberJoined, MemberRevoked, ProvisionalPrimaryConfirmed
+from broker.wire.journal.facts import MemberJoined, MemberRevoked, ProvisionalPrimaryConfirmed
 from tests.models.sim.fault_injection import compute_convergence_bound_ms
 from tests.models.sim.invariant_oracle import Violation
 from tests.models.sim.ledger import SimJournalRow

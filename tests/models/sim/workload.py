@@ -3,7 +3,7 @@
 from typing import TYPE_CHECKING
 
 from broker.common.units import UnixSeconds
-from broker.wire.facts import (
+from broker.wire.journal.facts import (
     CertificateIssued,
     CertificateRenewed,
     InviteUsed,

@@ -6,7 +6,8 @@ from typing import Any
 
 from joserfc.jwk import ECKey
 
-from broker.wire.acme import (
+from broker.wire.base import Ack
+from broker.wire.certificates.acme import (
     ACMEAccount,
     ACMEOrder,
     ACMEOrderView,
@@ -17,10 +18,9 @@ from broker.wire.acme import (
     PlaceACMEOrder,
     StartACMEChallenge,
 )
-from broker.wire.base import Ack
-from broker.wire.challenges import ChallengeKind
+from broker.wire.certificates.challenges import ChallengeKind
 from broker.wire.ids import Service
-from broker.wire.work import (
+from broker.wire.processes.work import (
     ChallengeValidationResult,
     CompleteWork,
     LeaseWork,

@@ -13,7 +13,11 @@ from cryptography.hazmat.primitives.serialization import (
 from joserfc import jws
 from joserfc.jwk import ECKey, OctKey, OKPKey, RSAKey
 
-from broker.wire.acme import ACMERequestSigner, CreateOrFindACMEAccount, ExternalAccountBinding
+from broker.wire.certificates.acme import (
+    ACMERequestSigner,
+    CreateOrFindACMEAccount,
+    ExternalAccountBinding,
+)
 from workers.acme.logic.jws import PublicKey, parse_jwk
 
 Key = ECKey | RSAKey | OKPKey

@@ -15,7 +15,7 @@ import msgspec
 
 from broker.common.errors import MeshError
 from broker.wire.mesh_api import ProblemDocument
-from broker.wire.operator_names import OPERATOR_HEADER
+from broker.wire.people.operator_names import OPERATOR_HEADER
 from tests.support.cli.sample_views import endpoint
 
 NOT_FOUND = 404

@@ -1,7 +1,7 @@
 """Sample admin API replies for a printer and a phone, which have certificates but run no node."""
 
 from broker.common.units import UnixSeconds
-from broker.wire.guests import GuestCertificate, GuestListEntry, GuestView
+from broker.wire.certificates.guests import GuestCertificate, GuestListEntry, GuestView
 from broker.wire.node import GuestsSummary
 from tests.support.cli.sample_views import DAY_S, NOW
 

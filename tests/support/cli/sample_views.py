@@ -6,15 +6,15 @@ from broker.common.settings.sections import FailoverSettings
 from broker.common.units import UnixSeconds
 from broker.server.cluster.replication.logic.conflict_messages import describe_conflict
 from broker.server.monitoring.status.takeover import predict_succession
-from broker.wire.approval import JoinApprovalRequest
-from broker.wire.authority import CAInfoView, KeySlotView
-from broker.wire.deployments import Deployment
-from broker.wire.failover import (
+from broker.wire.authority.ca import CAInfoView, KeySlotView
+from broker.wire.certificates.deployments import Deployment
+from broker.wire.cluster.failover import (
     MergeConflictListEntry,
     MergeConflictSideView,
     StandbyListEntry,
     StandbyListView,
 )
+from broker.wire.hosts.approval import JoinApprovalRequest
 from broker.wire.ids import CAState, Role
 from broker.wire.node import (
     MemberListEntry,

@@ -10,10 +10,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from broker.wire.audit import AuditLogEntry, AuditView
-from broker.wire.failover import StandbyListEntry, StandbyListView
+from broker.wire.cluster.audit import AuditLogEntry, AuditView
+from broker.wire.cluster.failover import StandbyListEntry, StandbyListView
+from broker.wire.hosts.roster import MemberView
 from broker.wire.node import StatusView
-from broker.wire.roster import MemberView
 from tests.support.lab.host import LabHost
 from tests.support.lab.hosts import Lab
 from tests.support.polling import eventually

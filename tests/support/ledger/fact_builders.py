@@ -5,10 +5,10 @@ import hashlib
 from hypothesis import strategies as st
 
 from broker.common.units import UnixSeconds
-from broker.wire import facts
 from broker.wire.codec import encode_journal_record
-from broker.wire.facts import AnyFact
 from broker.wire.ids import Role, ServedState
+from broker.wire.journal import facts
+from broker.wire.journal.facts import AnyFact
 from broker.wire.node import NodeEndpoint
 
 NOW = UnixSeconds(1_700_000_000)

@@ -13,7 +13,7 @@ from broker.common.units import UnixSeconds
 from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.postgres.dsn import PostgresTarget
 from broker.server.ledger.rows import JournalRow
-from broker.wire.facts import AnyFact
+from broker.wire.journal.facts import AnyFact
 from tests.support.ledger.fact_builders import NOW
 from tests.support.open_ledgers import close_after_test
 

@@ -7,9 +7,9 @@ from broker.server.cluster.replication.logic.conflict_resolution import (
     ConflictResolution,
     UnreplicatedEntry,
 )
-from broker.wire import facts
 from broker.wire.codec import encode_journal_record
-from broker.wire.stamp import LogicalTimestamp
+from broker.wire.journal import facts
+from broker.wire.journal.logical_timestamps import LogicalTimestamp
 
 
 def make_entry_set(entries: Iterable[merge.Entry]) -> merge.MergeEntrySet:

@@ -6,18 +6,19 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from broker.server.ledger import journal, projection
-from broker.server.ledger.journal_pages import (
+from broker.server.ledger.journal import chain as journal
+from broker.server.ledger.journal.pages import (
     build_rows_from_replicated_entries,
     convert_row_to_replicated_entry,
     get_journal_position,
 )
 from broker.server.ledger.ledger import Ledger
-from broker.server.ledger.projection import get_audit_event_name
+from broker.server.ledger.projections import projection
+from broker.server.ledger.projections.projection import get_audit_event_name
 from broker.server.ledger.rows import JournalHead, JournalRow
+from broker.wire.cluster.replication import JournalPosition
 from broker.wire.codec import encode_journal_record
-from broker.wire.facts import AnyFact
-from broker.wire.replication import JournalPosition
+from broker.wire.journal.facts import AnyFact
 from tests.support.ledger.fact_builders import (
     NOW,
     certificate_issued,

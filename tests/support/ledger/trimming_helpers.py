@@ -8,14 +8,14 @@ import pytest
 from msgspec.structs import replace
 
 from broker.common.units import UnixSeconds
-from broker.server.ledger import replica, trimming
+from broker.server.ledger.journal import replica, trimming
+from broker.server.ledger.journal.trimming import ArchivedRange
 from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.rows import JournalRow
 from broker.server.ledger.sqlite import archive
 from broker.server.ledger.sqlite.archive import SQLiteJournalArchive
 from broker.server.ledger.sqlite.file import read_snapshot
-from broker.server.ledger.trimming import ArchivedRange
-from broker.wire import facts
+from broker.wire.journal import facts
 from tests.support.ledger.fact_builders import (
     DAY_S,
     NOW,

@@ -8,8 +8,8 @@ from cryptography import x509
 from msgspec.structs import replace
 
 from broker.common.clock import wall_clock_s
-from broker.wire import login as wire
 from broker.wire.ids import Service
+from broker.wire.people import login as wire
 from tests.support.mesh.in_process_broker import InProcessBroker, make_csr
 from tests.support.mesh.in_process_mesh import InProcessMesh, InProcessNode
 from tests.support.mesh.ssh_helpers import make_ssh_public_key

@@ -9,9 +9,9 @@ from msgspec.structs import asdict, replace
 from broker.common.clock import wall_clock_s
 from broker.common.errors import MeshError, PeerUnreachableError
 from broker.server.subsystems import _replace_settings
-from broker.wire import failover_probes as probes
-from broker.wire import roster
 from broker.wire.base import Ack, Request
+from broker.wire.cluster import failover_probes as probes
+from broker.wire.hosts import roster
 from broker.wire.ids import Service
 from broker.wire.node import NodeEndpoint
 from tests.support.mesh.in_process_mesh import InProcessMesh, InProcessNode, R

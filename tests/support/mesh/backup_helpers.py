@@ -12,13 +12,13 @@ from broker.server.periodic import PeriodicTasks
 from broker.server.subcommands.backup import make_backup
 from broker.server.subcommands.restore import restore_backup
 from broker.server.subsystems import build_subsystems
-from broker.wire.backup import (
+from broker.wire.base import ErrorReply, Request
+from broker.wire.cluster.backup import (
     BackupView,
     RestoreParams,
     RestoreResult,
     TakeBackup,
 )
-from broker.wire.base import ErrorReply, Request
 from broker.wire.ids import Service
 from tests.support.mesh.in_process_broker import InProcessBroker
 from tests.support.mesh.in_process_mesh import InProcessMesh, InProcessNode

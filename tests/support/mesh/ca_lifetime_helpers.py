@@ -8,13 +8,13 @@ from broker.common.clock import wall_clock_s
 from broker.server.authority.keys.vault import StoredCA
 from broker.server.rules.pki.authority import der_to_pem
 from broker.server.rules.pki.cross_sign import find_earliest_not_after
-from broker.wire.authority import CAInfoView, ReissueIssuingCertificate, RenewIssuingCertificate
-from broker.wire.enrollment import (
+from broker.wire.authority.ca import CAInfoView, ReissueIssuingCertificate, RenewIssuingCertificate
+from broker.wire.certificates.guests import GuestCertificateIssued, IssueGuestCertificate
+from broker.wire.hosts.enrollment import (
     CACertificatesAndCRLsReply,
     GetCACertificatesAndCRLs,
     IssuedCertificateChain,
 )
-from broker.wire.guests import GuestCertificateIssued, IssueGuestCertificate
 from broker.wire.ids import Service
 from tests.support.mesh.deferred_replies import wait_for_deferred_reply
 from tests.support.mesh.in_process_broker import PASSPHRASE, make_broker_settings, make_csr

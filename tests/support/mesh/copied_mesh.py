@@ -10,10 +10,10 @@ from broker.common.runtime.paths import resolve_node_paths
 from broker.server.engine.node.ledger_factory import open_local_ledger
 from broker.server.periodic import PeriodicTasks
 from broker.server.subsystems import build_subsystems
+from broker.wire.cluster.twins import TwinAnswer, TwinProbe
 from broker.wire.ids import Service
+from broker.wire.monitoring.problems import ProblemCode
 from broker.wire.node import GetStatus, StatusView
-from broker.wire.problems import ProblemCode
-from broker.wire.twins import TwinAnswer, TwinProbe
 from tests.support.mesh.in_process_broker import InProcessBroker
 from tests.support.mesh.in_process_mesh import InProcessNode
 from tests.support.mesh.rebuilt_mesh import RebuiltMesh

@@ -1,8 +1,8 @@
 """Revoke members and request the certificates that test a CRL."""
 
+from broker.wire.hosts.renewal import CRLTestCertificatesReply, IssueCRLTestCertificates
+from broker.wire.hosts.roster import RevocationAnswer, RevokeMember
 from broker.wire.ids import Service
-from broker.wire.renewal import CRLTestCertificatesReply, IssueCRLTestCertificates
-from broker.wire.roster import RevocationAnswer, RevokeMember
 from tests.support.mesh.in_process_broker import (
     make_csr,
 )

@@ -2,7 +2,7 @@
 
 from broker.common.certfiles.pem import split_concatenated_der
 from broker.server.rules.pki.external_root import build_chain_to_external_root, cross_sign_mesh_root
-from broker.wire.authority import CAInfoView, InstallCrossCertificate
+from broker.wire.authority.ca import CAInfoView, InstallCrossCertificate
 from broker.wire.ids import Service
 from tests.support.mesh.in_process_broker import InProcessBroker
 from tests.support.pki.external_roots import ExternalRootFiles

@@ -3,12 +3,16 @@
 from msgspec.structs import replace
 
 from broker.common.units import HOUR_S
-from broker.wire.deployments import DeploymentReport, DeploymentsView, ListDeployments
-from broker.wire.guests import AuthorizeServiceCertificate, GuestView, IssueServiceCertificate
+from broker.wire.certificates.deployments import DeploymentReport, DeploymentsView, ListDeployments
+from broker.wire.certificates.guests import (
+    AuthorizeServiceCertificate,
+    GuestView,
+    IssueServiceCertificate,
+)
+from broker.wire.hosts.renewal import RenewalAnswer
 from broker.wire.ids import Service
-from broker.wire.metrics import GetMetrics, Metric, MetricsView
+from broker.wire.monitoring.metrics import GetMetrics, Metric, MetricsView
 from broker.wire.node import GetStatus, StatusView
-from broker.wire.renewal import RenewalAnswer
 from tests.support.mesh.in_process_broker import make_csr
 from tests.support.mesh.in_process_mesh import InProcessMesh, InProcessNode
 from tests.support.mesh.notification_helpers import run_notification_checks

@@ -21,8 +21,8 @@ from broker.server.rules.pki.external_root import (
     require_chain_valid_at,
 )
 from broker.server.subcommands.create import create_mesh
-from broker.wire.authority import CAInfoView, CreateMeshResult, InstallCrossCertificate
-from broker.wire.guests import GuestCertificateIssued, IssueGuestCertificate
+from broker.wire.authority.ca import CAInfoView, CreateMeshResult, InstallCrossCertificate
+from broker.wire.certificates.guests import GuestCertificateIssued, IssueGuestCertificate
 from broker.wire.ids import Service
 from tests.support.mesh.ca_lifetime_helpers import get_stored_ca
 from tests.support.mesh.in_process_broker import PASSPHRASE, make_broker_settings, make_csr

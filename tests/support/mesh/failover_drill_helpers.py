@@ -18,13 +18,13 @@ from broker.server.ledger.ledger import Ledger
 from broker.server.rules.pki.issuer import Issuer
 from broker.server.rules.pki.seal import unlock_ca_keys_with_credential_file
 from broker.server.subcommands.create import create_mesh
-from broker.wire.facts import (
+from broker.wire.ids import Role
+from broker.wire.journal.facts import (
     AnyFact,
     CertificateDeploymentReported,
     CertificateIssued,
     MemberJoined,
 )
-from broker.wire.ids import Role
 from broker.wire.node import NodeEndpoint
 from tests.support.mesh.mesh_params import create_mesh_params
 

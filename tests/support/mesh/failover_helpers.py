@@ -7,15 +7,8 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from broker.common.units import UnixSeconds
 from broker.server.rules.pki.crl import sign_crl
-from broker.wire.enrollment import (
-    CACertificatesAndCRLsReply,
-    CRLInstalled,
-    GetCACertificatesAndCRLs,
-    InstallCRL,
-)
-from broker.wire.failover_probes import FailoverPlan, GetFailoverPlan
-from broker.wire.ids import Service
-from broker.wire.replication import (
+from broker.wire.cluster.failover_probes import FailoverPlan, GetFailoverPlan
+from broker.wire.cluster.replication import (
     GetRosterSyncPlan,
     InstallJournalPage,
     JournalPageApplied,
@@ -23,7 +16,14 @@ from broker.wire.replication import (
     ReadJournal,
     RosterSyncPlan,
 )
-from broker.wire.signed_statements import KeyHolderRoleReport
+from broker.wire.cluster.signed_statements import KeyHolderRoleReport
+from broker.wire.hosts.enrollment import (
+    CACertificatesAndCRLsReply,
+    CRLInstalled,
+    GetCACertificatesAndCRLs,
+    InstallCRL,
+)
+from broker.wire.ids import Service
 from tests.support.mesh.in_process_mesh import InProcessMesh
 
 MakeMesh = Callable[..., InProcessMesh]

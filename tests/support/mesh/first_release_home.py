@@ -12,7 +12,7 @@ from pathlib import Path
 from broker.common.runtime.paths import resolve_node_paths
 from broker.server.authority.keys.vault import ISSUING_FILE, ROOT_FILE
 from broker.server.periodic import PeriodicTasks
-from broker.wire.authority import CreateMeshResult
+from broker.wire.authority.ca import CreateMeshResult
 from tests.support.mesh.in_process_broker import InProcessBroker, make_broker_settings
 from tests.support.mesh.in_process_mesh import (
     PLACEHOLDER_PEER,

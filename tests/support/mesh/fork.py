@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from broker.wire.failover import ListMergeConflictReviews, MergeConflictListView
+from broker.wire.cluster.failover import ListMergeConflictReviews, MergeConflictListView
 from broker.wire.ids import Service
 from tests.support.ledger.old_schema_versions import assert_ledger_intact
 from tests.support.mesh.in_process_broker import InProcessBroker

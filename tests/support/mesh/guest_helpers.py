@@ -5,28 +5,28 @@ from typing import Any
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from broker.wire.enrollment import (
-    CACertificatesAndCRLsReply,
-    GetCACertificatesAndCRLs,
-    IssuedCertificateChain,
-)
-from broker.wire.guests import (
+from broker.wire.authority.policy import PolicyPatch, PolicyView, SetPolicy
+from broker.wire.certificates.guests import (
     ChangeGuestNames,
     GetGuest,
     GuestCertificateIssued,
     GuestView,
     IssueGuestCertificate,
 )
-from broker.wire.ids import Service
-from broker.wire.inventory import (
+from broker.wire.certificates.inventory import (
     CertificateListEntry,
     CertificateRevocation,
     CertificatesView,
     ListCertificates,
     RevokeCertificate,
 )
-from broker.wire.policy import PolicyPatch, PolicyView, SetPolicy
-from broker.wire.roster import ChangeMemberSANs, MemberView
+from broker.wire.hosts.enrollment import (
+    CACertificatesAndCRLsReply,
+    GetCACertificatesAndCRLs,
+    IssuedCertificateChain,
+)
+from broker.wire.hosts.roster import ChangeMemberSANs, MemberView
+from broker.wire.ids import Service
 from tests.support.mesh.in_process_broker import InProcessBroker, make_csr
 
 

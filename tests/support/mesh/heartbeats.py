@@ -1,7 +1,7 @@
 """Build the heartbeat request of a member."""
 
 from broker.common.clock import wall_clock_s
-from broker.wire.roster import (
+from broker.wire.hosts.roster import (
     RecordHeartbeat,
 )
 from tests.support.mesh.in_process_mesh import InProcessMesh

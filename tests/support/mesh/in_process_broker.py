@@ -25,14 +25,14 @@ from broker.server.ledger.ledger import Ledger
 from broker.server.rules.pki.authority import compute_sha256_fingerprint
 from broker.server.subcommands.create import create_mesh
 from broker.server.subsystems import Subsystems, build_subsystems
-from broker.wire.authority import CreateMeshResult
+from broker.wire.authority.ca import CreateMeshResult
 from broker.wire.base import ErrorReply, Reply, Request
 from broker.wire.codec import WIRE_VERSION, encode
-from broker.wire.enrollment import IssuedCertificateChain, JoinAnswer, JoinMeshRequest
+from broker.wire.hosts.enrollment import IssuedCertificateChain, JoinAnswer, JoinMeshRequest
+from broker.wire.hosts.roster import AuthenticatedPeer
 from broker.wire.ids import Service
-from broker.wire.liveness import RegisterWorker, WorkerRegistered
 from broker.wire.messages import AnyEvent, RequestEnvelope
-from broker.wire.roster import AuthenticatedPeer
+from broker.wire.processes.liveness import RegisterWorker, WorkerRegistered
 from tests.support.ledger.schema_copy import copying_schema
 from tests.support.mesh.mesh_params import create_mesh_params
 from tests.support.open_ledgers import close_after_test

@@ -35,35 +35,23 @@ from broker.server.engine.node.membership import write_membership
 from broker.server.periodic import PeriodicTasks
 from broker.server.rules.pki.authority import compute_sha256_fingerprint, der_to_pem
 from broker.server.subsystems import build_subsystems
-from broker.wire.backup import (
+from broker.wire.base import Ack, Reply, Request
+from broker.wire.certificates.deployments import DeploymentReport
+from broker.wire.cluster.backup import (
     GetRestorePollPlan,
     PostRestoreBundleQueryPlan,
     ReportInquiryAnswer,
     SubmitBundleFetchedAfterRestore,
 )
-from broker.wire.base import Ack, Reply, Request
-from broker.wire.deployments import DeploymentReport
-from broker.wire.enrollment import (
-    CreateInvite,
-    GetPublicMeshInfo,
-    InviteView,
-    IssuedCertificateChain,
-    JoinAnswer,
-    PublicMeshInfoReply,
-)
-from broker.wire.fact_levels import BASE_LEVEL, SSH_LEVEL
-from broker.wire.failover import NominateStandby
-from broker.wire.failover_probes import (
+from broker.wire.cluster.failover import NominateStandby
+from broker.wire.cluster.failover_probes import (
     FailoverPlan,
     GetFailoverPlan,
     HelloAnswer,
     KeyHolderProbe,
     ReportProbeResults,
 )
-from broker.wire.ids import Service
-from broker.wire.node import Membership, NodeEndpoint
-from broker.wire.renewal import RenewalAnswer, RenewWithLease, ReportOwnCertificate
-from broker.wire.replication import (
+from broker.wire.cluster.replication import (
     EncryptedCAKeyPackage,
     FetchCAKey,
     GetRosterSyncPlan,
@@ -78,13 +66,17 @@ from broker.wire.replication import (
     ReportStandbyReady,
     RosterSyncPlan,
 )
-from broker.wire.revocation_reports import (
-    MarkRevocationsReported,
-    ReportRevocations,
-    RevocationProof,
-    RevocationsAdopted,
+from broker.wire.cluster.twins import TwinReport, TwinSearch
+from broker.wire.hosts.enrollment import (
+    CreateInvite,
+    GetPublicMeshInfo,
+    InviteView,
+    IssuedCertificateChain,
+    JoinAnswer,
+    PublicMeshInfoReply,
 )
-from broker.wire.roster import (
+from broker.wire.hosts.renewal import RenewalAnswer, RenewWithLease, ReportOwnCertificate
+from broker.wire.hosts.roster import (
     AuthenticatedPeer,
     GetHeartbeatPlan,
     GetTrustBundle,
@@ -97,8 +89,16 @@ from broker.wire.roster import (
     TrustBundleInstalled,
     TrustBundleReply,
 )
-from broker.wire.twins import TwinReport, TwinSearch
-from broker.wire.work import CompleteWork, InstallResult, LeaseWork, LeaseWorkReply
+from broker.wire.ids import Service
+from broker.wire.journal.fact_levels import BASE_LEVEL, SSH_LEVEL
+from broker.wire.node import Membership, NodeEndpoint
+from broker.wire.processes.work import CompleteWork, InstallResult, LeaseWork, LeaseWorkReply
+from broker.wire.revocation.reports import (
+    MarkRevocationsReported,
+    ReportRevocations,
+    RevocationProof,
+    RevocationsAdopted,
+)
 from tests.support.ledger.schema_copy import copying_schema
 from tests.support.mesh import fake_interfaces
 from tests.support.mesh.in_process_broker import (

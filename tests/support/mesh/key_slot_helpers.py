@@ -7,10 +7,8 @@ from typing import TypeVar
 from broker.client.protocol import error_from_fault
 from broker.common.errors import MeshError, PeerUnreachableError
 from broker.server.engine.core.dispatch import OutgoingReply
-from broker.wire.authority import CAInfoView, GetCAInfo, KeySlotView
-from broker.wire.base import Ack, ErrorReply, Reply, Request
-from broker.wire.ids import Service
-from broker.wire.key_slots import (
+from broker.wire.authority.ca import CAInfoView, GetCAInfo, KeySlotView
+from broker.wire.authority.key_slots import (
     AddKeySlot,
     FetchKeyShare,
     GetKeyShareTransferPlan,
@@ -22,6 +20,8 @@ from broker.wire.key_slots import (
     SlotKind,
     StoreKeyShare,
 )
+from broker.wire.base import Ack, ErrorReply, Reply, Request
+from broker.wire.ids import Service
 from broker.wire.node import NodeEndpoint
 from tests.support.mesh.in_process_broker import PASSPHRASE, InProcessBroker
 from tests.support.mesh.in_process_mesh import InProcessMesh, InProcessNode

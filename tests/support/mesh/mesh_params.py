@@ -4,8 +4,8 @@ from msgspec.structs import replace
 
 from broker.cli.commands.init.profiles import build_initial_policy
 from broker.common.settings.sections import GRACE_OF_PROFILE, Settings
-from broker.wire.authority import CreateMeshParams
-from broker.wire.profiles import PROFILES
+from broker.wire.authority.ca import CreateMeshParams
+from broker.wire.authority.profiles import PROFILES
 
 
 def create_mesh_params(

@@ -7,11 +7,11 @@ from typing import Any
 from unittest.mock import patch
 
 from broker.wire.base import Ack
-from broker.wire.facts import CertificateDeploymentReported, RenewalFailed
+from broker.wire.hosts.renewal import RenewalAnswer, RenewWithLease
 from broker.wire.ids import Service
-from broker.wire.notifications import ListNotifications, Notification, NotificationsView
-from broker.wire.renewal import RenewalAnswer, RenewWithLease
-from broker.wire.work import (
+from broker.wire.journal.facts import CertificateDeploymentReported, RenewalFailed
+from broker.wire.monitoring.notifications import ListNotifications, Notification, NotificationsView
+from broker.wire.processes.work import (
     CompleteWork,
     InstallResult,
     Lease,

@@ -11,10 +11,10 @@ from broker.server.engine.processes.logic.peer_credentials import ServiceUIDAllo
 from broker.wire.base import ErrorReply, Reply, Request
 from broker.wire.codec import WIRE_VERSION, encode
 from broker.wire.ids import Service
-from broker.wire.liveness import (
+from broker.wire.messages import RequestEnvelope
+from broker.wire.processes.liveness import (
     RegisterWorker,
 )
-from broker.wire.messages import RequestEnvelope
 from tests.support.mesh.in_process_broker import InProcessBroker
 
 SERVICE_UID, GATEWAY_UID = 901, 902

@@ -19,13 +19,13 @@ from broker.server.engine.node.logic.revocations import is_member_revoked
 from broker.server.holders.renewal_scheduling.due_renewals import get_own_planned_time
 from broker.server.periodic import PeriodicTasks
 from broker.server.subsystems import build_subsystems
-from broker.wire import backup
 from broker.wire.base import Ack, ErrorReply
-from broker.wire.guests import GuestCertificateIssued, IssueGuestCertificate
+from broker.wire.certificates.guests import GuestCertificateIssued, IssueGuestCertificate
+from broker.wire.cluster import backup
+from broker.wire.cluster.reclaim import RECLAIM_TIMEOUT_MS, ReclaimCA, ReclaimView
+from broker.wire.hosts.roster import GetTrustBundle, TrustBundleReply
 from broker.wire.ids import Service
 from broker.wire.node import GetStatus, NodeEndpoint, StatusView
-from broker.wire.reclaim import RECLAIM_TIMEOUT_MS, ReclaimCA, ReclaimView
-from broker.wire.roster import GetTrustBundle, TrustBundleReply
 from tests.support.mesh.addressed_mesh import AddressedMesh
 from tests.support.mesh.backup_helpers import restore_node_from_backup
 from tests.support.mesh.in_process_broker import InProcessBroker, make_csr

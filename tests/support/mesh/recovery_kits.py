@@ -1,8 +1,8 @@
 """Replace the recovery kit of an in-process mesh."""
 
 from broker.client.protocol import error_from_fault
+from broker.wire.authority.recovery_kit import ReplaceKit
 from broker.wire.base import ErrorReply
-from broker.wire.recovery_kit import ReplaceKit
 from tests.support.mesh.backup_helpers import collect_deferred_replies
 from tests.support.mesh.in_process_broker import PASSPHRASE
 from tests.support.mesh.key_slot_helpers import submit_admin_request

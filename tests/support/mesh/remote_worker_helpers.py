@@ -13,9 +13,9 @@ from broker.server.subsystems import Subsystems
 from broker.wire.base import Request
 from broker.wire.codec import WIRE_VERSION, decode_reply_envelope, encode
 from broker.wire.ids import Service
-from broker.wire.liveness import RegisterWorker
 from broker.wire.messages import RequestEnvelope
-from broker.wire.work import GenerateKeyAndCSR
+from broker.wire.processes.liveness import RegisterWorker
+from broker.wire.processes.work import GenerateKeyAndCSR
 from tests.support.mesh.threaded_broker import LOOPBACK, ThreadedBroker
 from tests.support.polling import FOREVER_MS, PATIENCE_MS, eventually
 

@@ -10,10 +10,15 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from broker.common.clock import boottime_ms, wall_clock_s
 from broker.server.periodic import PeriodicTasks
-from broker.wire import renewal_proofs
-from broker.wire.enrollment import CreateInvite, InviteView, IssuedCertificateChain, JoinAnswer
+from broker.wire.hosts import renewal_proofs
+from broker.wire.hosts.enrollment import (
+    CreateInvite,
+    InviteView,
+    IssuedCertificateChain,
+    JoinAnswer,
+)
+from broker.wire.hosts.renewal import RenewalAnswer, RenewCallerCertificate, RenewExpiredCertificate
 from broker.wire.ids import Service
-from broker.wire.renewal import RenewalAnswer, RenewCallerCertificate, RenewExpiredCertificate
 from tests.support.mesh.in_process_broker import (
     InProcessBroker,
     get_issued_certificate,

@@ -10,20 +10,25 @@ from typing import Any
 from broker.common.clock import boottime_ms, wall_clock_s
 from broker.common.units import BACKDATE_S, UnixSeconds
 from broker.server.periodic import PeriodicTasks
-from broker.wire.audit import AuditView, ListAudit
 from broker.wire.base import Ack
-from broker.wire.enrollment import CreateInvite, InviteView, IssuedCertificateChain, JoinAnswer
-from broker.wire.ids import ServedState, Service
-from broker.wire.liveness import WorkerHeartbeat, WorkerHeartbeatReply
-from broker.wire.renewal import (
+from broker.wire.cluster.audit import AuditView, ListAudit
+from broker.wire.hosts.enrollment import (
+    CreateInvite,
+    InviteView,
+    IssuedCertificateChain,
+    JoinAnswer,
+)
+from broker.wire.hosts.renewal import (
     RenewalAnswer,
     RenewCallerCertificate,
     RenewWithLease,
     ReportInstalledCertificate,
     ReportOwnCertificate,
 )
-from broker.wire.roster import AuthenticatedPeer, RecordHeartbeat
-from broker.wire.work import (
+from broker.wire.hosts.roster import AuthenticatedPeer, RecordHeartbeat
+from broker.wire.ids import ServedState, Service
+from broker.wire.processes.liveness import WorkerHeartbeat, WorkerHeartbeatReply
+from broker.wire.processes.work import (
     CompleteWork,
     InstallResult,
     Lease,

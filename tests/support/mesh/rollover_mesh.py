@@ -14,34 +14,33 @@ from broker.server.authority.signing import trust
 from broker.server.authority.signing.trust import get_root_fingerprints
 from broker.server.engine.core.dispatch import OutgoingReply
 from broker.server.rules.pki.authority import compute_sha256_fingerprint, der_to_pem
-from broker.wire.base import Ack, ErrorReply, Reply, Request
-from broker.wire.enrollment import (
-    IssuedCertificateChain,
-)
-from broker.wire.ids import Service
-from broker.wire.messages import AnyReply
-from broker.wire.node import NodeEndpoint
-from broker.wire.reasons import Reason
-from broker.wire.renewal import (
-    RenewalAnswer,
-    RenewCallerCertificate,
-    RenewWithLease,
-    ReportOwnCertificate,
-)
-from broker.wire.rollover import (
+from broker.wire.authority.rollover import (
     AbortRollover,
     FinishRollover,
     GetRollover,
     RolloverView,
     StartRollover,
 )
-from broker.wire.roster import (
+from broker.wire.base import Ack, ErrorReply, Reply, Request
+from broker.wire.hosts.enrollment import (
+    IssuedCertificateChain,
+)
+from broker.wire.hosts.renewal import (
+    RenewalAnswer,
+    RenewCallerCertificate,
+    RenewWithLease,
+    ReportOwnCertificate,
+)
+from broker.wire.hosts.roster import (
     GetTrustBundle,
     InstallTrustBundle,
     TrustBundleInstalled,
     TrustBundleReply,
 )
-from broker.wire.work import (
+from broker.wire.ids import Service
+from broker.wire.messages import AnyReply
+from broker.wire.node import NodeEndpoint
+from broker.wire.processes.work import (
     CompleteWork,
     InstallResult,
     LeaseWork,
@@ -50,6 +49,7 @@ from broker.wire.work import (
     RunHooks,
     RunHooksResult,
 )
+from broker.wire.reasons import Reason
 from tests.support.mesh.in_process_broker import PASSPHRASE, make_csr, peer_from_certificate
 from tests.support.mesh.in_process_mesh import (
     FakeClock,

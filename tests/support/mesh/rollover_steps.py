@@ -3,11 +3,11 @@
 from broker.server.authority.keys import inactive_ca_keys
 from broker.server.authority.keys.vault import load_ca_key_directory
 from broker.server.rules.pki.authority import compute_sha256_fingerprint
-from broker.wire.enrollment import (
+from broker.wire.cluster.failover import StepDown, StepDownAnswer
+from broker.wire.hosts.enrollment import (
     CACertificatesAndCRLsReply,
     GetCACertificatesAndCRLs,
 )
-from broker.wire.failover import StepDown, StepDownAnswer
 from broker.wire.ids import Service
 from tests.support.mesh.in_process_mesh import InProcessNode
 from tests.support.mesh.rollover_mesh import RolloverMesh

@@ -4,17 +4,17 @@ from typing import Any
 
 from broker.common.clock import wall_clock_s
 from broker.common.units import UnixSeconds
+from broker.wire.authority.policy import PolicyPatch, PolicyView, SetPolicy
 from broker.wire.base import Ack
-from broker.wire.enrollment import IssuedCertificateChain
-from broker.wire.ids import ServedState, Service
-from broker.wire.node import GetStatus, MemberListEntry, OutageToleranceView, StatusView
-from broker.wire.policy import PolicyPatch, PolicyView, SetPolicy
-from broker.wire.renewal import (
+from broker.wire.hosts.enrollment import IssuedCertificateChain
+from broker.wire.hosts.renewal import (
     RenewalAnswer,
     RenewCallerCertificate,
     ReportInstalledCertificate,
     ReportOwnCertificate,
 )
+from broker.wire.ids import ServedState, Service
+from broker.wire.node import GetStatus, MemberListEntry, OutageToleranceView, StatusView
 from tests.support.mesh.deferred_replies import wait_for_deferred_reply
 from tests.support.mesh.in_process_broker import make_csr, peer_from_certificate
 from tests.support.mesh.in_process_mesh import InProcessMesh

@@ -15,9 +15,9 @@ from broker.server.cluster.failover.replacement_poll import START_WAIT_GRACE_DIV
 from broker.server.rules.policy import renewal_schedule
 from broker.server.rules.policy.renewal_schedule import compute_renewal_due_time
 from broker.wire.base import ErrorReply
-from broker.wire.enrollment import IssuedCertificateChain
-from broker.wire.renewal import RenewalAnswer, RenewCallerCertificate, RenewWithLease
-from broker.wire.work import (
+from broker.wire.hosts.enrollment import IssuedCertificateChain
+from broker.wire.hosts.renewal import RenewalAnswer, RenewCallerCertificate, RenewWithLease
+from broker.wire.processes.work import (
     CompleteWork,
     InstallResult,
     LeaseWork,

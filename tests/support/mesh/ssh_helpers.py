@@ -12,12 +12,12 @@ from cryptography.hazmat.primitives.serialization import (
 from broker.common.certfiles.ssh import SSHCertificateInfo, encode_public_key, parse_certificate
 from broker.common.certfiles.ssh_proof import format_subject, sign_proof
 from broker.common.clock import wall_clock_s
-from broker.wire import ssh as wire
 from broker.wire.base import Ack
+from broker.wire.hosts.renewal import ReportOwnCertificate
 from broker.wire.ids import Service
-from broker.wire.renewal import ReportOwnCertificate
-from broker.wire.ssh_formats import hash_public_key
-from broker.wire.ssh_trust import SSHHostKeyProof, SSHHostReport, SSHRevocations, SSHTrust
+from broker.wire.people import ssh as wire
+from broker.wire.people.ssh_formats import hash_public_key
+from broker.wire.people.ssh_trust import SSHHostKeyProof, SSHHostReport, SSHRevocations, SSHTrust
 from tests.support.mesh.in_process_mesh import InProcessMesh, InProcessNode
 
 

@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.twofactor.totp import TOTP
 from broker.common.clock import wall_clock_s
 from broker.server.authority.keys.state import TOTP_ROTATION_TTL_MS
 from broker.server.rules.pki.totp import DIGITS
-from broker.wire.enrollment import (
+from broker.wire.hosts.enrollment import (
     EnrollmentView,
     FinishTOTPRotation,
     StartTOTPRotation,

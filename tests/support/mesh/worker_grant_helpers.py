@@ -9,21 +9,21 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from broker.client.protocol import error_from_fault
 from broker.server.engine.core.dispatch import IncomingMessage
 from broker.wire.base import ErrorReply, Reply, Request
+from broker.wire.cluster.signed_statements import CSROwnershipProof
 from broker.wire.codec import WIRE_VERSION, encode
+from broker.wire.hosts.renewal import RenewWithLease
+from broker.wire.hosts.renewal_proofs import build_rekey_proof_statement
 from broker.wire.ids import Service
-from broker.wire.liveness import RegisterWorker, WorkerRegistered
 from broker.wire.messages import RequestEnvelope
-from broker.wire.remote_workers import (
+from broker.wire.processes.liveness import RegisterWorker, WorkerRegistered
+from broker.wire.processes.remote_workers import (
     AuthorizeRemoteWorker,
     RegisterRemoteWorkerKey,
     RemoteWorkerConnectionInfo,
     RemoteWorkerView,
     RevokeRemoteWorker,
 )
-from broker.wire.renewal import RenewWithLease
-from broker.wire.renewal_proofs import build_rekey_proof_statement
-from broker.wire.signed_statements import CSROwnershipProof
-from broker.wire.work import Lease, LeaseWork, LeaseWorkReply, RenewMember
+from broker.wire.processes.work import Lease, LeaseWork, LeaseWorkReply, RenewMember
 from tests.support.mesh.in_process_broker import InProcessBroker, make_csr
 from tests.support.mesh.in_process_mesh import InProcessMesh, InProcessNode
 

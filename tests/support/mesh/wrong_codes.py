@@ -5,7 +5,7 @@ import itertools
 import pytest
 
 from broker.common.errors import BadCredentialError
-from broker.wire.enrollment import (
+from broker.wire.hosts.enrollment import (
     EnrollmentView,
     JoinAnswer,
     SetTOTPEnrollmentOpen,

@@ -14,31 +14,49 @@ from broker.common.errors import NotFoundError
 from broker.common.units import UnixSeconds
 from broker.server.monitoring.health.deployments import describe_host
 from broker.server.rules.policy.rules import apply_policy_patch, list_changed_policy_fields
-from broker.wire.access import AccessKind, ListOwners, OwnedAccess, OwnersView
-from broker.wire.acme import ACMEEndpointsView, GetACMEEndpoints
-from broker.wire.approval import (
+from broker.wire.authority.ca import GetCAInfo
+from broker.wire.authority.policy import (
+    GetPolicy,
+    Policy,
+    PolicyView,
+    PolicyViolationEntry,
+    SetPolicy,
+)
+from broker.wire.base import Ack, Reply, Request
+from broker.wire.certificates.acme import ACMEEndpointsView, GetACMEEndpoints
+from broker.wire.certificates.deployments import Deployment, DeploymentsView, ListDeployments
+from broker.wire.certificates.guests import GetGuest, GuestsView, GuestView, ListGuests
+from broker.wire.certificates.inventory import (
+    CertificateListEntry,
+    CertificateRevocation,
+    CertificatesView,
+    ListCertificates,
+    RevokeCertificate,
+)
+from broker.wire.certificates.service_page import (
+    GetService,
+    ServiceAlert,
+    ServiceView,
+    SiteProtection,
+)
+from broker.wire.cluster.audit import AuditLogEntry, AuditView, ListAudit, VerifyAudit
+from broker.wire.cluster.backup import ListBackups
+from broker.wire.cluster.failover import (
+    CloseMergeConflictReview,
+    ListMergeConflictReviews,
+    ListStandbys,
+    NominateStandby,
+    StandbyListEntry,
+    StandbyListView,
+)
+from broker.wire.hosts.approval import (
     ApprovalListView,
     ApprovalView,
     DecideApproval,
     JoinApprovalRequest,
     ListApprovals,
 )
-from broker.wire.audit import AuditLogEntry, AuditView, ListAudit, VerifyAudit
-from broker.wire.authority import GetCAInfo
-from broker.wire.backup import ListBackups
-from broker.wire.base import Ack, Reply, Request
-from broker.wire.checklist import ChecklistView, FirstStep, GetChecklist
-from broker.wire.dashboard import DashboardGrants, ListDashboardGrants
-from broker.wire.deployments import Deployment, DeploymentsView, ListDeployments
-from broker.wire.enforcement import (
-    AccessView,
-    EnforcementReport,
-    GetRevocationReport,
-    ListAccess,
-    Reach,
-    RevocationReport,
-)
-from broker.wire.enrollment import (
+from broker.wire.hosts.enrollment import (
     CACertificatesAndCRLsReply,
     CreateInvite,
     EnrollmentView,
@@ -49,31 +67,9 @@ from broker.wire.enrollment import (
     RevokeInvite,
     SetTOTPEnrollmentOpen,
 )
-from broker.wire.failover import (
-    CloseMergeConflictReview,
-    ListMergeConflictReviews,
-    ListStandbys,
-    NominateStandby,
-    StandbyListEntry,
-    StandbyListView,
-)
-from broker.wire.guests import GetGuest, GuestsView, GuestView, ListGuests
-from broker.wire.ids import Role
-from broker.wire.inventory import (
-    CertificateListEntry,
-    CertificateRevocation,
-    CertificatesView,
-    ListCertificates,
-    RevokeCertificate,
-)
-from broker.wire.login import ListPeople, PeopleView
-from broker.wire.metrics import GetMetrics
-from broker.wire.node import GetStatus, ListWorkers, MemberListEntry, StatusView, TakeoverOutlook
-from broker.wire.notifications import ListNotifications, NotificationsView, SendTestNotification
-from broker.wire.policy import GetPolicy, Policy, PolicyView, PolicyViolationEntry, SetPolicy
-from broker.wire.renewal import HookTestReply, StartHookTest
-from broker.wire.replacement import ReplacementStep
-from broker.wire.roster import (
+from broker.wire.hosts.renewal import HookTestReply, StartHookTest
+from broker.wire.hosts.replacement import ReplacementStep
+from broker.wire.hosts.roster import (
     GetMember,
     GetRevocationPropagation,
     ListMembers,
@@ -82,10 +78,29 @@ from broker.wire.roster import (
     RevocationAnswer,
     RevokeMember,
 )
-from broker.wire.service_page import GetService, ServiceAlert, ServiceView, SiteProtection
-from broker.wire.ssh import ListSSHCertificates, SSHCertificateEntry, SSHCertificatesView
-from broker.wire.tokens import ListTokens, TokensView
-from broker.wire.watchdog import PendingProcessRestart, RestartProcess
+from broker.wire.ids import Role
+from broker.wire.monitoring.checklist import ChecklistView, FirstStep, GetChecklist
+from broker.wire.monitoring.metrics import GetMetrics
+from broker.wire.monitoring.notifications import (
+    ListNotifications,
+    NotificationsView,
+    SendTestNotification,
+)
+from broker.wire.node import GetStatus, ListWorkers, MemberListEntry, StatusView, TakeoverOutlook
+from broker.wire.people.access import AccessKind, ListOwners, OwnedAccess, OwnersView
+from broker.wire.people.dashboard import DashboardGrants, ListDashboardGrants
+from broker.wire.people.login import ListPeople, PeopleView
+from broker.wire.people.ssh import ListSSHCertificates, SSHCertificateEntry, SSHCertificatesView
+from broker.wire.people.tokens import ListTokens, TokensView
+from broker.wire.processes.watchdog import PendingProcessRestart, RestartProcess
+from broker.wire.revocation.enforcement import (
+    AccessView,
+    EnforcementReport,
+    GetRevocationReport,
+    ListAccess,
+    Reach,
+    RevocationReport,
+)
 from tests.support.cli.guests import GUESTS, GUESTS_SUMMARY, PRINTER_VIEW
 from tests.support.cli.sample_views import (
     DAY_S,

@@ -14,11 +14,11 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from broker.common.units import UnixSeconds
 from broker.server.rules.pki.authority import compute_sha256_fingerprint, der_to_pem
 from broker.wire.base import Ack
-from broker.wire.dashboard import DashboardAccess, GrantDashboardAccess
-from broker.wire.enrollment import IssuedCertificateChain
+from broker.wire.hosts.enrollment import IssuedCertificateChain
+from broker.wire.hosts.renewal import RenewalAnswer, RenewWithLease, ReportOwnCertificate
 from broker.wire.ids import Scope, Service
-from broker.wire.renewal import RenewalAnswer, RenewWithLease, ReportOwnCertificate
-from broker.wire.work import CompleteWork, InstallResult, LeaseWork, LeaseWorkReply
+from broker.wire.people.dashboard import DashboardAccess, GrantDashboardAccess
+from broker.wire.processes.work import CompleteWork, InstallResult, LeaseWork, LeaseWorkReply
 from tests.support.cli.real_console import running_console
 from tests.support.mesh.guest_helpers import generate_key
 from tests.support.mesh.in_process_broker import InProcessBroker, make_csr

@@ -11,20 +11,24 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from msgspec.structs import replace
 
 from broker.common.units import UnixSeconds
-from broker.wire.approval import WITHIN_POLICY_NOTE, JoinApprovalRequest
-from broker.wire.audit import AuditLogEntry, AuditVerificationResult
-from broker.wire.backup import BackupListEntry, BackupListView
+from broker.wire.authority.policy import Policy, PolicyView
+from broker.wire.cluster.audit import AuditLogEntry, AuditVerificationResult
+from broker.wire.cluster.backup import BackupListEntry, BackupListView
+from broker.wire.cluster.failover import LatestDrillResult, MergeConflictListView, StandbyListView
 from broker.wire.console_api import HookRun
-from broker.wire.enrollment import CreateInvite, InviteView
-from broker.wire.failover import LatestDrillResult, MergeConflictListView, StandbyListView
-from broker.wire.metrics import MetricSample, MetricsView
+from broker.wire.hosts.approval import WITHIN_POLICY_NOTE, JoinApprovalRequest
+from broker.wire.hosts.enrollment import CreateInvite, InviteView
+from broker.wire.monitoring.metrics import MetricSample, MetricsView
+from broker.wire.monitoring.notifications import (
+    Notification,
+    NotificationOutboxEntry,
+    NotificationsView,
+)
 from broker.wire.node import WorkersView, WorkerView
-from broker.wire.notifications import Notification, NotificationOutboxEntry, NotificationsView
-from broker.wire.policy import Policy, PolicyView
-from broker.wire.ssh import SSHCertificateEntry
-from broker.wire.ssh_trust import SSHHostReport
-from broker.wire.tokens import TokenView
-from broker.wire.watchdog import PendingProcessRestart, SupervisedProcessEntry
+from broker.wire.people.ssh import SSHCertificateEntry
+from broker.wire.people.ssh_trust import SSHHostReport
+from broker.wire.people.tokens import TokenView
+from broker.wire.processes.watchdog import PendingProcessRestart, SupervisedProcessEntry
 from tests.support.cli.sample_views import (
     DAY_S,
     MESH_ID,

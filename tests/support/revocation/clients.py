@@ -9,8 +9,8 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509 import ocsp
 
-from broker.wire.enrollment import IssuedCertificateChain
-from broker.wire.guests import GuestCertificateIssued, GuestUse, IssueGuestCertificate
+from broker.wire.certificates.guests import GuestCertificateIssued, GuestUse, IssueGuestCertificate
+from broker.wire.hosts.enrollment import IssuedCertificateChain
 from broker.wire.ids import Service
 from tests.support.mesh.in_process_broker import InProcessBroker, make_csr
 

@@ -24,23 +24,23 @@ from broker.server.authority.signing.crl import LOCAL_CRL, load_crls
 from broker.server.cluster.failover import live_ca_search, member_queries, restore_poll
 from broker.server.engine.node.ledger_factory import open_local_ledger
 from broker.server.engine.node.logic.revocations import RememberedRevocations
-from broker.server.ledger import replica, trimming
+from broker.server.ledger.journal import replica, trimming
 from broker.server.ledger.sqlite import archive
 from broker.server.periodic import PeriodicTasks
 from broker.server.subsystems import build_subsystems
 from broker.wire.base import Ack, Reply, Request
-from broker.wire.enrollment import CRLInstalled, InstallCRL
-from broker.wire.failover import PromoteNode, PromotionAnswer
-from broker.wire.ids import Service
-from broker.wire.node import NodeEndpoint
-from broker.wire.renewal import RenewalAnswer, RenewCallerCertificate, ReportOwnCertificate
-from broker.wire.roster import (
+from broker.wire.cluster.failover import PromoteNode, PromotionAnswer
+from broker.wire.hosts.enrollment import CRLInstalled, InstallCRL
+from broker.wire.hosts.renewal import RenewalAnswer, RenewCallerCertificate, ReportOwnCertificate
+from broker.wire.hosts.roster import (
     GetTrustBundle,
     RecordHeartbeat,
     RevocationAnswer,
     RevokeMember,
     TrustBundleReply,
 )
+from broker.wire.ids import Service
+from broker.wire.node import NodeEndpoint
 from tests.support.ledger.trimming_helpers import trim_all_old_rows
 from tests.support.mesh.backup_helpers import restore_node_from_backup
 from tests.support.mesh.failover_helpers import crls_to_pem, get_ca_certificates_and_crls

@@ -17,14 +17,15 @@ from msgspec.structs import replace
 from broker.common.certfiles.ssh import encode_public_key, parse_certificate
 from broker.common.clock import wall_clock_s
 from broker.common.errors import NotFoundError
-from broker.wire import acme, guests, ssh
 from broker.wire.base import Ack
-from broker.wire.enrollment import CreateInvite, InviteView, JoinAnswer, RevokeInvite
+from broker.wire.certificates import acme, guests
+from broker.wire.certificates.inventory import CertificateRevocation, RevokeCertificate
+from broker.wire.hosts.enrollment import CreateInvite, InviteView, JoinAnswer, RevokeInvite
+from broker.wire.hosts.renewal import RenewalAnswer, RenewCallerCertificate
+from broker.wire.hosts.roster import AuthenticatedPeer, RevocationAnswer, RevokeMember
 from broker.wire.ids import Service
-from broker.wire.inventory import CertificateRevocation, RevokeCertificate
-from broker.wire.renewal import RenewalAnswer, RenewCallerCertificate
-from broker.wire.roster import AuthenticatedPeer, RevocationAnswer, RevokeMember
-from broker.wire.ssh_formats import hash_public_key
+from broker.wire.people import ssh
+from broker.wire.people.ssh_formats import hash_public_key
 from tests.support.mesh.in_process_broker import (
     get_issued_certificate,
     make_csr,

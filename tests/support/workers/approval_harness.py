@@ -5,10 +5,10 @@ from typing import Any
 
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
-from broker.wire.approval import ApprovalListView, ListApprovals
 from broker.wire.base import Ack, Reply, Request
+from broker.wire.hosts.approval import ApprovalListView, ListApprovals
 from broker.wire.ids import Service
-from broker.wire.work import (
+from broker.wire.processes.work import (
     ApprovalResult,
     CompleteWork,
     ExtendLease,

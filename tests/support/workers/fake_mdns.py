@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from broker.wire.failover_probes import DiscoveredMDNSService, MDNSAnnouncement
+from broker.wire.cluster.failover_probes import DiscoveredMDNSService, MDNSAnnouncement
 from tests.support.workers.worker_loop_helpers import PIN
 from workers.failover.mdns import MDNSBackend
 

@@ -29,13 +29,14 @@ from broker.client import BrokerClient
 from broker.common.clock import wall_clock_s
 from broker.common.errors import CSRRejectedError, ErrorCode, MeshError, UnavailableError
 from broker.common.runtime.paths import Paths
-from broker.wire.enrollment import (
+from broker.wire.hosts.enrollment import (
     CreateInvite,
     InviteView,
     IssuedCertificateChain,
     JoinAnswer,
     JoinMeshRequest,
 )
+from broker.wire.hosts.renewal import CertificateInstallReply, RekeyCSRReply
 from broker.wire.ids import Service
 from broker.wire.mesh_api import (
     REPLY_JSON,
@@ -44,7 +45,6 @@ from broker.wire.mesh_api import (
     RekeyCSRRequestBody,
 )
 from broker.wire.node import Membership, NodeEndpoint
-from broker.wire.renewal import CertificateInstallReply, RekeyCSRReply
 from tests.support.asyncio_server import stop_listening
 from tests.support.polling import PATIENCE_S
 from workers.renewal.key_proof import sign_csr_ownership_proof

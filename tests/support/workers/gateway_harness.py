@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
-from broker.wire.roster import WhoAmI, WhoAmIAnswer
+from broker.wire.hosts.roster import WhoAmI, WhoAmIAnswer
 from tests.support.stub_broker import StubBroker
 from tests.support.workers.server_harness import (
     EventLoopThread,

@@ -9,7 +9,7 @@ from broker.common.runtime.paths import Paths
 from broker.common.settings.loading import parse_settings
 from broker.common.settings.sections import NotifySettings
 from broker.common.units import UnixSeconds
-from broker.wire.notifications import Notification
+from broker.wire.monitoring.notifications import Notification
 from tests.support.polling import PATIENCE_S
 from tests.support.workers.fake_node import CannedResponse, RecordedRequest
 from workers.notify.targets import build_senders

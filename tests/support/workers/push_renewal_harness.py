@@ -12,16 +12,16 @@ from broker.common.runtime.paths import Paths
 from broker.common.settings.loading import parse_settings
 from broker.common.settings.sections import RenewalSettings
 from broker.wire.base import Ack, Body, Request
-from broker.wire.enrollment import IssuedCertificateChain
-from broker.wire.mesh_api import InstallCertificateBody, RekeyCSRRequestBody
-from broker.wire.node import NodeEndpoint
-from broker.wire.renewal import (
+from broker.wire.hosts.enrollment import IssuedCertificateChain
+from broker.wire.hosts.renewal import (
     CertificateInstallReply,
     RekeyCSRReply,
     RenewalAnswer,
     RenewWithLease,
 )
-from broker.wire.work import (
+from broker.wire.mesh_api import InstallCertificateBody, RekeyCSRRequestBody
+from broker.wire.node import NodeEndpoint
+from broker.wire.processes.work import (
     CompleteWork,
     Lease,
     LeaseWork,

@@ -26,9 +26,9 @@ from broker.server.rules.pki.authority import compute_sha256_fingerprint, der_to
 from broker.server.rules.pki.crl import sign_crl
 from broker.server.rules.pki.csr import parse_csr
 from broker.server.rules.pki.profile import GuestProfile
-from broker.wire.deployments import DeploymentReport
-from broker.wire.enrollment import IssuedCertificateChain
-from broker.wire.guests import RenewServiceBody
+from broker.wire.certificates.deployments import DeploymentReport
+from broker.wire.certificates.guests import RenewServiceBody
+from broker.wire.hosts.enrollment import IssuedCertificateChain
 from tests.support.cli.sample_views import membership
 from tests.support.pki.factories import create_test_ca, make_issuer_for_ca
 from workers.renewal.hook import BlockingHookWaiter

@@ -19,10 +19,10 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from msgspec.structs import replace
 
 from broker.common.units import UnixSeconds
+from broker.wire.cluster.signed_statements import JournalHeadPosition
 from broker.wire.codec import encode_untagged_struct
+from broker.wire.hosts.roster import BUNDLE_LABEL, KeyHolder, SignedTrustBundle, TrustBundleContents
 from broker.wire.node import NodeEndpoint
-from broker.wire.roster import BUNDLE_LABEL, KeyHolder, SignedTrustBundle, TrustBundleContents
-from broker.wire.signed_statements import JournalHeadPosition
 from workers.shared.certificates.key import make_key_and_csr
 
 DAY = timedelta(days=1)

@@ -15,14 +15,14 @@ from broker.common.runtime.log_events import EventName
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
 from broker.wire.base import Event
-from broker.wire.ids import Service
-from broker.wire.node import Membership, MeshView, NodeEndpoint, NodeView
-from broker.wire.signed_statements import (
+from broker.wire.cluster.signed_statements import (
     KeyHolderRoleReport,
     SignedJournalHead,
     SignedPrimaryHeartbeat,
     SignedStatementGossip,
 )
+from broker.wire.ids import Service
+from broker.wire.node import Membership, MeshView, NodeEndpoint, NodeView
 from tests.support.workers.small_ca import DOMAIN, SmallCA
 from workers.shared.certificates.store import CertificateStore
 from workers.shared.loop import WorkerContext

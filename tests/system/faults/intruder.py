@@ -17,12 +17,17 @@ import zmq
 from broker.common.runtime.paths import Paths, resolve_node_paths
 from broker.common.runtime.sockets import connect_dealer
 from broker.common.settings.loading import load_settings
-from broker.wire.authority import LockAuthority
+from broker.wire.authority.ca import LockAuthority
 from broker.wire.base import ErrorReply, Request
 from broker.wire.codec import WIRE_VERSION, decode_reply_envelope, encode
 from broker.wire.ids import Service
-from broker.wire.liveness import Goodbye, RegisterWorker, WorkerHeartbeat, WorkerHeartbeatReply
 from broker.wire.messages import RequestEnvelope
+from broker.wire.processes.liveness import (
+    Goodbye,
+    RegisterWorker,
+    WorkerHeartbeat,
+    WorkerHeartbeatReply,
+)
 
 TIMEOUT_MS = 5_000
 """Reply timeout; a socket that rejects the user never replies."""

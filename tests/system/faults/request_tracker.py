@@ -18,8 +18,11 @@ from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.rows import JournalHead
 from broker.wire.base import ErrorReply, Reply, Request
 from broker.wire.codec import decode_journal_record, encode
-from broker.wire.enrollment import CreateInvite, JoinAnswer
-from broker.wire.facts import (
+from broker.wire.hosts.enrollment import CreateInvite, JoinAnswer
+from broker.wire.hosts.renewal import RenewalAnswer, RenewCallerCertificate
+from broker.wire.hosts.roster import RevokeMember
+from broker.wire.ids import Service
+from broker.wire.journal.facts import (
     APITokenCreated,
     CertificateIssued,
     CertificateRenewed,
@@ -27,11 +30,8 @@ from broker.wire.facts import (
     MemberJoined,
     MemberRevoked,
 )
-from broker.wire.ids import Service
 from broker.wire.messages import ReplyEnvelope
-from broker.wire.renewal import RenewalAnswer, RenewCallerCertificate
-from broker.wire.roster import RevokeMember
-from broker.wire.tokens import CreateToken
+from broker.wire.people.tokens import CreateToken
 from tests.support.mesh.in_process_broker import (
     get_issued_certificate,
     make_csr,

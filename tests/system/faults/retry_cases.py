@@ -17,16 +17,27 @@ from cryptography.hazmat.primitives.twofactor.totp import TOTP
 
 from broker.common.clock import wall_clock_s
 from broker.server.cluster.failover import twin_state
-from broker.wire.access import SetOwner
-from broker.wire.approval import ApprovalListView, DecideApproval, ListApprovals
-from broker.wire.authority import CAInfoView, GetCAInfo, LockAuthority, UnlockAuthority
-from broker.wire.backup import TakeBackup
-from broker.wire.backup_copies import SetBackupCopies
+from broker.wire.authority.ca import CAInfoView, GetCAInfo, LockAuthority, UnlockAuthority
+from broker.wire.authority.key_slots import AddKeySlot, RemoveKeySlot
+from broker.wire.authority.policy import PolicyPatch, SetPolicy
+from broker.wire.authority.rollover import AbortRollover, FinishRollover, StartRollover
 from broker.wire.base import Request
-from broker.wire.dashboard import GrantDashboardAccess, WithdrawDashboardAccess
-from broker.wire.deployments import DeploymentReport
-from broker.wire.end_access import EndAccess
-from broker.wire.enrollment import (
+from broker.wire.certificates.deployments import DeploymentReport
+from broker.wire.certificates.guests import (
+    AuthorizeServiceCertificate,
+    ChangeGuestNames,
+    ChangeGuestProbes,
+    IssueGuestCertificate,
+    IssueServiceCertificate,
+    RevokeGuest,
+)
+from broker.wire.certificates.inventory import RevokeCertificate
+from broker.wire.certificates.service_page import RequestServiceRenewal
+from broker.wire.cluster.backup import TakeBackup
+from broker.wire.cluster.backup_copies import SetBackupCopies
+from broker.wire.cluster.failover import NominateStandby, RemoveStandby
+from broker.wire.hosts.approval import ApprovalListView, DecideApproval, ListApprovals
+from broker.wire.hosts.enrollment import (
     CreateInvite,
     FinishTOTPRotation,
     InviteView,
@@ -39,33 +50,13 @@ from broker.wire.enrollment import (
     StartTOTPRotation,
     TOTPRotationView,
 )
-from broker.wire.failover import NominateStandby, RemoveStandby
-from broker.wire.guests import (
-    AuthorizeServiceCertificate,
-    ChangeGuestNames,
-    ChangeGuestProbes,
-    IssueGuestCertificate,
-    IssueServiceCertificate,
-    RevokeGuest,
-)
-from broker.wire.ids import Service
-from broker.wire.inventory import RevokeCertificate
-from broker.wire.key_slots import AddKeySlot, RemoveKeySlot
-from broker.wire.policy import PolicyPatch, SetPolicy
-from broker.wire.remote_workers import (
-    AuthorizeRemoteWorker,
-    RegisterRemoteWorkerKey,
-    RevokeRemoteWorker,
-)
-from broker.wire.renewal import (
+from broker.wire.hosts.renewal import (
     RenewCallerCertificate,
     RenewWithLease,
     ReportInstalledCertificate,
     ReportOwnCertificate,
 )
-from broker.wire.reporters import SetReporters
-from broker.wire.rollover import AbortRollover, FinishRollover, StartRollover
-from broker.wire.roster import (
+from broker.wire.hosts.roster import (
     AuthenticatedPeer,
     ChangeMemberSANs,
     LeaveMesh,
@@ -74,10 +65,25 @@ from broker.wire.roster import (
     RequestMemberRenewal,
     RevokeMember,
 )
-from broker.wire.service_page import RequestServiceRenewal
-from broker.wire.ssh import RevokeSSHCA, RevokeSSHUser, SignSSHUserKey
-from broker.wire.tokens import CreateToken, RevokeToken
-from broker.wire.work import CompleteWork, LeaseWork, LeaseWorkReply, RenewMember, WorkFailed
+from broker.wire.ids import Service
+from broker.wire.monitoring.reporters import SetReporters
+from broker.wire.people.access import SetOwner
+from broker.wire.people.dashboard import GrantDashboardAccess, WithdrawDashboardAccess
+from broker.wire.people.end_access import EndAccess
+from broker.wire.people.ssh import RevokeSSHCA, RevokeSSHUser, SignSSHUserKey
+from broker.wire.people.tokens import CreateToken, RevokeToken
+from broker.wire.processes.remote_workers import (
+    AuthorizeRemoteWorker,
+    RegisterRemoteWorkerKey,
+    RevokeRemoteWorker,
+)
+from broker.wire.processes.work import (
+    CompleteWork,
+    LeaseWork,
+    LeaseWorkReply,
+    RenewMember,
+    WorkFailed,
+)
 from tests.support.mesh.in_process_broker import (
     InProcessBroker,
     get_issued_certificate,

@@ -29,8 +29,8 @@ from broker.server.subcommands.create import create_mesh
 from broker.wire.base import Request
 from broker.wire.codec import WIRE_VERSION, decode_reply_envelope, encode
 from broker.wire.ids import Service
-from broker.wire.liveness import RegisterWorker
 from broker.wire.messages import ReplyEnvelope, RequestEnvelope
+from broker.wire.processes.liveness import RegisterWorker
 from tests.support.faults.shim.preload_libraries import merge_environments
 from tests.support.mesh.mesh_params import create_mesh_params
 from tests.support.polling import PATIENCE_S

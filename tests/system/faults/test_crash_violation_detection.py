@@ -8,8 +8,8 @@ import pytest
 from broker.common.errors import ConflictError, MeshError, StorageError
 from broker.wire.base import Ack, Reply
 from broker.wire.codec import convert_error_to_reply
+from broker.wire.hosts.roster import RevokeMember
 from broker.wire.messages import ReplyEnvelope
-from broker.wire.roster import RevokeMember
 from tests.system.faults.request_tracker import RequestTracker, TrackedRequest
 from tests.system.faults.retry_cases import CASES
 from tests.system.faults.retry_runner import RetryOutcome, find_retry_violation

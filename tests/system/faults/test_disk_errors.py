@@ -9,12 +9,12 @@ from dataclasses import dataclass
 
 import pytest
 
-from broker.wire.authority import CAInfoView, GetCAInfo, LockAuthority
+from broker.wire.authority.ca import CAInfoView, GetCAInfo, LockAuthority
+from broker.wire.authority.key_slots import AddKeySlot, RemoveKeySlot
 from broker.wire.base import ErrorReply, Reply
-from broker.wire.enrollment import CreateInvite, InviteView
-from broker.wire.key_slots import AddKeySlot, RemoveKeySlot
+from broker.wire.hosts.enrollment import CreateInvite, InviteView
+from broker.wire.hosts.roster import ListMembers, MembersView
 from broker.wire.node import GetNode, NodeView
-from broker.wire.roster import ListMembers, MembersView
 from tests.support.faults.shim.disk import (
     ALLOCATING_CALLS,
     MODIFYING_CALLS,

@@ -15,7 +15,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from broker.wire.invite import decode_invite
+from broker.wire.hosts.invite import decode_invite
 from broker.wire.mesh_api import JoinBody
 from tests.support.faults.real_node import RealNode
 from tests.support.polling import PATIENCE_S, eventually

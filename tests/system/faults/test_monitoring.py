@@ -15,7 +15,7 @@ import pytest
 import requests
 
 from broker.common.runtime.log_events import EventName
-from broker.wire.metrics import Metric
+from broker.wire.monitoring.metrics import Metric
 from tests.support.faults.real_node import RealNode
 from tests.support.metrics_helpers import Samples, get_metric_value, parse_prometheus_samples
 from tests.support.polling import PATIENCE_S, eventually

@@ -19,7 +19,7 @@ from cryptography import x509
 
 from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.paths import Paths
-from broker.wire.revocation_checks import VERDICT_HEADER
+from broker.wire.revocation.checks import VERDICT_HEADER
 from tests.support.faults.node_control import get_node_role, kill_node
 from tests.support.faults.real_node import RealNode
 from tests.support.polling import eventually

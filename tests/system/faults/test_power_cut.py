@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from broker.wire.key_slots import AddKeySlot, RemoveKeySlot
+from broker.wire.authority.key_slots import AddKeySlot, RemoveKeySlot
 from tests.support.faults.shim.preload_libraries import needs_compiler
 from tests.system.faults.crash import CrashEnvironment, run_crash_campaign
 from tests.system.faults.faulty_disk import FaultyDiskHarness, faulty_disk_harness

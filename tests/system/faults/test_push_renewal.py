@@ -17,9 +17,9 @@ from broker.common.runtime.log_events import EventName
 from broker.common.runtime.paths import Paths, resolve_node_paths
 from broker.common.settings.loading import load_settings
 from broker.common.units import UnixSeconds
+from broker.wire.hosts.renewal import RenewalAnswer, RenewCallerCertificate
+from broker.wire.hosts.roster import AuthenticatedPeer, GetMember, MemberView
 from broker.wire.ids import Service
-from broker.wire.renewal import RenewalAnswer, RenewCallerCertificate
-from broker.wire.roster import AuthenticatedPeer, GetMember, MemberView
 from tests.support.faults.real_node import RealNode
 from tests.support.polling import eventually
 from tests.support.ports import reserve_ports

@@ -9,10 +9,10 @@ import pytest
 
 from broker.server.handlers import HANDLERS
 from broker.wire.base import ErrorReply, Request
-from broker.wire.failover import CloseMergeConflictReview, PromoteNode, StepDown
-from broker.wire.notifications import SendTestNotification
-from broker.wire.renewal import RenewExpiredCertificate
-from broker.wire.replication import MergeUnreplicatedEntries, ReportStandbyReady
+from broker.wire.cluster.failover import CloseMergeConflictReview, PromoteNode, StepDown
+from broker.wire.cluster.replication import MergeUnreplicatedEntries, ReportStandbyReady
+from broker.wire.hosts.renewal import RenewExpiredCertificate
+from broker.wire.monitoring.notifications import SendTestNotification
 from tests.system.faults.crash import CrashEnvironment
 from tests.system.faults.retry_cases import CASES, PreparedMesh, create_mesh_for_retry_cases
 from tests.system.faults.retry_runner import (

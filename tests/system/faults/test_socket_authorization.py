@@ -12,12 +12,12 @@ import pytest
 import zmq
 
 from broker.common.runtime.sockets import connect_dealer
-from broker.wire.authority import LockAuthority
+from broker.wire.authority.ca import LockAuthority
 from broker.wire.base import ErrorReply, Reply, Request
 from broker.wire.codec import WIRE_VERSION, decode_reply_envelope, encode
 from broker.wire.ids import Service
-from broker.wire.liveness import RegisterWorker, WorkerRegistered
 from broker.wire.messages import RequestEnvelope
+from broker.wire.processes.liveness import RegisterWorker, WorkerRegistered
 from tests.support.allowed import ALLOWED
 from tests.support.sample_messages import REQUESTS, make_sample_message
 from tests.system.faults.standalone_broker import BrokerForkServer, BrokerHome

@@ -15,7 +15,7 @@ from typing import Any, Self
 import pytest
 
 from broker.cli.api.event_stream import UnixConnection
-from broker.wire.operator_names import OPERATOR_HEADER
+from broker.wire.people.operator_names import OPERATOR_HEADER
 from tests.support.polling import assert_stays_true, eventually
 from tests.support.ports import reserve_ports
 from tests.system.faults.crashable_node import CrashableNode

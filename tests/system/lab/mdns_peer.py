@@ -11,8 +11,8 @@ import msgspec
 
 from broker.common.host.addresses import detect_addresses
 from broker.common.settings.sections import Discovery
-from broker.wire.failover_probes import DiscoveredMDNSService, MDNSAnnouncement
-from broker.wire.mdns_name import build_mdns_service_label, format_host_name_for_txt_record
+from broker.wire.cluster.failover_probes import DiscoveredMDNSService, MDNSAnnouncement
+from broker.wire.cluster.mdns_name import build_mdns_service_label, format_host_name_for_txt_record
 from tests.support.polling import eventually
 from workers.failover.mdns import ZeroconfBackend
 

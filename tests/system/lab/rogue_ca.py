@@ -13,8 +13,8 @@ from broker.server.rules.pki.bundle import sign_bundle
 from broker.server.rules.pki.csr import parse_csr
 from broker.server.rules.pki.profile import LeafProfile
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
+from broker.wire.hosts.roster import SignedTrustBundle, TrustBundleContents
 from broker.wire.node import Membership
-from broker.wire.roster import SignedTrustBundle, TrustBundleContents
 from tests.support.lab.host import LabHost
 from tests.support.pki.factories import (
     create_test_ca,

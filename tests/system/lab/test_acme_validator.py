@@ -6,7 +6,7 @@ from collections.abc import Iterator
 import pytest
 
 from broker.wire.json_files import decode_json
-from broker.wire.work import ChallengeValidationResult
+from broker.wire.processes.work import ChallengeValidationResult
 from tests.support.lab.host import LabHost
 from tests.system.lab.challenge_server import SECRET
 from tests.system.lab.network_layouts import ApplyLayout
@@ -19,7 +19,7 @@ from contextlib import closing
 from functools import partial
 import msgspec
 from broker.common.settings.sections import Discovery
-from broker.wire.work import ValidateChallenge
+from broker.wire.processes.work import ValidateChallenge
 from workers.shared.peers.threaded_calls import ThreadedCalls
 from workers.shared.peers.abortable_sockets import OpenSockets
 from workers.validator.validation import ValidationAttempt

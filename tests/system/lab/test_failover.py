@@ -3,7 +3,7 @@
 import pytest
 from cryptography import x509
 
-from broker.wire.failover_probes import PeersView
+from broker.wire.cluster.failover_probes import PeersView
 from tests.support.lab.link_simulation import LinkQuality
 from tests.support.lab.machine import INTERFACE
 from tests.support.lab.mesh import GRACE_S, OUTSIDER, LabMesh

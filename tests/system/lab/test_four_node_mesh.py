@@ -4,7 +4,7 @@ from collections.abc import Iterable
 
 import pytest
 
-from broker.wire.failover_probes import PeersView
+from broker.wire.cluster.failover_probes import PeersView
 from tests.support.lab.host import LabHost
 from tests.support.lab.mesh import LabMesh
 from tests.support.polling import eventually

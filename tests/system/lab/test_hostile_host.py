@@ -3,8 +3,8 @@
 import msgspec
 import pytest
 
-from broker.wire.failover_probes import PeersView
-from broker.wire.roster import HeartbeatAnswer
+from broker.wire.cluster.failover_probes import PeersView
+from broker.wire.hosts.roster import HeartbeatAnswer
 from tests.support.lab.mesh import GRACE_S, OUTSIDER, STANDBYS, LabMesh
 from tests.support.polling import assert_stays_true, eventually
 from tests.system.lab.attacker import (

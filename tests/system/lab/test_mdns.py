@@ -8,8 +8,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from broker.wire.failover_probes import DiscoveredMDNSService
-from broker.wire.mdns_name import is_service_advertising_host
+from broker.wire.cluster.failover_probes import DiscoveredMDNSService
+from broker.wire.cluster.mdns_name import is_service_advertising_host
 from tests.support.lab.host import LabHost
 from tests.support.lab.hosts import Lab
 from tests.support.polling import assert_stays_true

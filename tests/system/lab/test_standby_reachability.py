@@ -5,7 +5,7 @@ import json
 import pytest
 
 from broker.common.runtime.exit_codes import Exit
-from broker.wire.failover import StandbyListEntry, StandbyListView
+from broker.wire.cluster.failover import StandbyListEntry, StandbyListView
 from tests.support.lab.host import LabHost
 from tests.support.lab.hosts import Lab
 from tests.support.polling import eventually

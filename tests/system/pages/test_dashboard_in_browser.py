@@ -9,16 +9,20 @@ import pytest
 from msgspec.structs import replace
 from playwright.sync_api import Browser, Page, ViewportSize, expect
 
-from broker.wire.approval import DecideApproval
+from broker.wire.certificates.guests import GetGuest, GuestProbe, GuestsView, GuestView, ListGuests
+from broker.wire.certificates.inventory import (
+    CertificateListEntry,
+    CertificatesView,
+    ListCertificates,
+)
+from broker.wire.cluster.failover import NominateStandby
 from broker.wire.console_api import HookRun
-from broker.wire.enrollment import CreateInvite
-from broker.wire.failover import NominateStandby
-from broker.wire.guests import GetGuest, GuestProbe, GuestsView, GuestView, ListGuests
-from broker.wire.inventory import CertificateListEntry, CertificatesView, ListCertificates
-from broker.wire.notifications import SendTestNotification
-from broker.wire.renewal import StartHookTest
-from broker.wire.roster import RevokeMember
-from broker.wire.watchdog import RestartProcess
+from broker.wire.hosts.approval import DecideApproval
+from broker.wire.hosts.enrollment import CreateInvite
+from broker.wire.hosts.renewal import StartHookTest
+from broker.wire.hosts.roster import RevokeMember
+from broker.wire.monitoring.notifications import SendTestNotification
+from broker.wire.processes.watchdog import RestartProcess
 from tests.support.cli.guests import PRINTER
 from tests.support.cli.sample_views import NOW, sample_primary_entry, standby
 from tests.support.pages.browser import (

@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from playwright.sync_api import Page, expect
 
-from broker.wire.revocation_checks import CheckingNodesView
+from broker.wire.revocation.checks import CheckingNodesView
 from tests.support.lab import mesh
 from tests.support.lab.hosts import Lab, lab_skip_reason
 from tests.support.pages.browser import (

@@ -11,11 +11,11 @@ from msgspec.structs import replace
 
 from broker.common.errors import MalformedMessageError
 from broker.common.units import UnixSeconds
-from broker.wire.audit import AuditView, ListAudit
 from broker.wire.base import Reply, Request
+from broker.wire.certificates.deployments import ListDeployments
+from broker.wire.certificates.inventory import ListCertificates
+from broker.wire.cluster.audit import AuditView, ListAudit
 from broker.wire.console_api import CreateInviteBody
-from broker.wire.deployments import ListDeployments
-from broker.wire.inventory import ListCertificates
 from tests.support.cli.sample_views import (
     DAY_S,
     NOW,

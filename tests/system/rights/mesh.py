@@ -27,20 +27,20 @@ from broker.server.rules.pki.authority import compute_sha256_fingerprint, der_to
 from broker.server.subcommands.create import create_mesh
 from broker.server.subsystems import build_subsystems
 from broker.wire.base import Ack
-from broker.wire.codec import encode_journal_record
-from broker.wire.enrollment import IssuedCertificateChain, JoinAnswer
-from broker.wire.facts_enrollment import EnrollmentOpened
-from broker.wire.ids import Service
-from broker.wire.invite import decode_invite
-from broker.wire.node import Membership
-from broker.wire.operator_names import OPERATOR_HEADER
-from broker.wire.renewal import RenewalAnswer, RenewWithLease, ReportOwnCertificate
-from broker.wire.replication import (
+from broker.wire.cluster.replication import (
     ReplicatedJournalEntry,
     UnreplicatedEntryBatch,
     UnreplicatedJournalEntry,
 )
-from broker.wire.work import CompleteWork, InstallResult, LeaseWork, LeaseWorkReply
+from broker.wire.codec import encode_journal_record
+from broker.wire.hosts.enrollment import IssuedCertificateChain, JoinAnswer
+from broker.wire.hosts.invite import decode_invite
+from broker.wire.hosts.renewal import RenewalAnswer, RenewWithLease, ReportOwnCertificate
+from broker.wire.ids import Service
+from broker.wire.journal.records.enrollment import EnrollmentOpened
+from broker.wire.node import Membership
+from broker.wire.people.operator_names import OPERATOR_HEADER
+from broker.wire.processes.work import CompleteWork, InstallResult, LeaseWork, LeaseWorkReply
 from tests.support.mesh.in_process_broker import PASSPHRASE, InProcessBroker, make_csr
 from tests.support.mesh.mesh_params import create_mesh_params
 from tests.support.workers.replication_wait import polling_without_delay

@@ -18,11 +18,11 @@ from broker.common.runtime.paths import resolve_node_paths
 from broker.common.settings.loading import load_settings
 from broker.server.rules.pki.authority import compute_sha256_fingerprint, der_to_pem
 from broker.wire.base import Ack
-from broker.wire.enrollment import IssuedCertificateChain
+from broker.wire.hosts.enrollment import IssuedCertificateChain
+from broker.wire.hosts.renewal import ReportOwnCertificate
 from broker.wire.ids import Service
 from broker.wire.node import GetNode, NodeView
-from broker.wire.renewal import ReportOwnCertificate
-from broker.wire.work import CompleteWork, LeaseWork, LeaseWorkReply, WorkFailed
+from broker.wire.processes.work import CompleteWork, LeaseWork, LeaseWorkReply, WorkFailed
 from tests.support.polling import PATIENCE_S
 from tests.support.workers.server_harness import EventLoopThread, get_listening_port
 from tests.support.workers.tls_server_test_ca import LeafAndKey, install_live_certificate

@@ -6,8 +6,7 @@ import msgspec
 
 from broker.client import BrokerClient
 from broker.wire.base import Ack
-from broker.wire.ids import Service
-from broker.wire.replication import (
+from broker.wire.cluster.replication import (
     EncryptedCAKeyPackage,
     GetRosterSyncPlan,
     InstallCAKey,
@@ -15,12 +14,13 @@ from broker.wire.replication import (
     JournalPageApplied,
     RosterSyncPlan,
 )
-from broker.wire.roster import (
+from broker.wire.hosts.roster import (
     HeartbeatAnswer,
     InstallTrustBundle,
     ReportHeartbeatReply,
     TrustBundleInstalled,
 )
+from broker.wire.ids import Service
 from tests.system.rights.mesh import ClientIdentity, Mesh, make_heartbeat_body
 from tests.system.rights.node import Node
 

@@ -18,8 +18,13 @@ from broker.common.runtime.zmq_curve_keys import CurveKeyPair, generate_key_pair
 from broker.wire.base import ErrorReply, Request
 from broker.wire.codec import WIRE_VERSION, decode_reply_envelope, encode
 from broker.wire.ids import Service
-from broker.wire.liveness import Goodbye, RegisterWorker, WorkerHeartbeat, WorkerRegistered
 from broker.wire.messages import RequestEnvelope
+from broker.wire.processes.liveness import (
+    Goodbye,
+    RegisterWorker,
+    WorkerHeartbeat,
+    WorkerRegistered,
+)
 from tests.support.mesh.in_process_broker import PASSPHRASE
 from tests.support.mesh.peer_credentials import (
     SERVICE_UID,

@@ -15,10 +15,10 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.twofactor.totp import TOTP
 
 from broker.common.clock import wall_clock_s
-from broker.wire.acme import CreateGuestEABCredentials
 from broker.wire.api import get_endpoint
-from broker.wire.enrollment import IssuedCertificateChain
-from broker.wire.operator_names import OPERATOR_HEADER
+from broker.wire.certificates.acme import CreateGuestEABCredentials
+from broker.wire.hosts.enrollment import IssuedCertificateChain
+from broker.wire.people.operator_names import OPERATOR_HEADER
 from contrib.generate.openapi_files import apis_by_file_name
 from tests.support.mesh.in_process_broker import PASSPHRASE
 from tests.support.polling import eventually

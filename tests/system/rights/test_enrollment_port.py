@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from broker.common.clock import wall_clock_s
-from broker.wire import renewal_proofs
+from broker.wire.hosts import renewal_proofs
 from tests.support.mesh.in_process_broker import make_csr
 from tests.support.polling import eventually
 from tests.support.workers.tls_server_test_ca import TLSServerTestCA

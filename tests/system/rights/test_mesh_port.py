@@ -10,7 +10,7 @@ import pytest
 
 from broker.common.runtime.zmq_curve_keys import generate_key_pair
 from broker.server.cluster.replication.logic.pages import pack_unreplicated_entries
-from broker.wire.replication import UnreplicatedEntryBatch
+from broker.wire.cluster.replication import UnreplicatedEntryBatch
 from tests.support.mesh.ssh_helpers import make_ssh_public_key
 from tests.system.rights.client import LOOPBACK, ConnectionCache
 from tests.system.rights.mesh import (

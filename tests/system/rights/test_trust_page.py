@@ -29,10 +29,10 @@ from broker.common.errors import PinMismatchError, UnavailableError
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import ListenSettings, OCSPSettings, Settings
 from broker.server.rules.pki.authority import CAProfile, CreatedAuthority, create_authority
-from broker.wire.enrollment import CACertificatesAndCRLsReply, GetCACertificatesAndCRLs
+from broker.wire.hosts.enrollment import CACertificatesAndCRLsReply, GetCACertificatesAndCRLs
+from broker.wire.hosts.roster import WhoAmI
 from broker.wire.ids import Service
-from broker.wire.ocsp import GetOCSPResponse, OCSPReply
-from broker.wire.roster import WhoAmI
+from broker.wire.revocation.ocsp import GetOCSPResponse, OCSPReply
 from tests.support.cli.sample_views import membership
 from tests.support.polling import eventually
 from tests.support.stub_broker import StubBroker

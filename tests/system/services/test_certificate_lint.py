@@ -10,7 +10,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
 from broker.common.certfiles.ca_certificate import get_crl_url, get_name_constraints
-from broker.wire.guests import GuestCertificateIssued, IssueGuestCertificate
+from broker.wire.certificates.guests import GuestCertificateIssued, IssueGuestCertificate
 from broker.wire.ids import Service
 from tests.support.mesh.ca_lifetime_helpers import (
     get_stored_ca,

@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from broker.cli.commands.trust import shared_port
 from broker.common.display import proxy_configs
 from broker.common.host import listeners
-from broker.wire.guests import GuestCertificateIssued, GuestUse, IssueGuestCertificate
+from broker.wire.certificates.guests import GuestCertificateIssued, GuestUse, IssueGuestCertificate
 from broker.wire.ids import Service
 from tests.support.mesh.in_process_broker import InProcessBroker, make_csr
 from tests.support.polling import PATIENCE_S, eventually

@@ -23,9 +23,13 @@ from broker.common.certfiles.ca_certificate import has_critical_name_constraints
 from broker.common.clock import wall_clock_s
 from broker.server.rules.pki.authority import CreatedAuthority, der_to_pem
 from broker.server.rules.pki.renew_issuer import IntermediateProfile, reissue_issuing_certificate
-from broker.wire.guests import AuthorizeServiceCertificate, GuestView, IssueServiceCertificate
+from broker.wire.certificates.guests import (
+    AuthorizeServiceCertificate,
+    GuestView,
+    IssueServiceCertificate,
+)
+from broker.wire.hosts.renewal import RenewalAnswer
 from broker.wire.ids import Service
-from broker.wire.renewal import RenewalAnswer
 from tests.support.mesh.ca_lifetime_helpers import issue_server_certificate, reissue_intermediate
 from tests.support.mesh.failover_helpers import MakeMesh
 from tests.support.mesh.first_release_home import open_second_release_mesh

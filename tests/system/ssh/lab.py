@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from broker.common.host import openssh
-from broker.wire.ssh import SSHCertificateEntry, SSHCertificatesView
+from broker.wire.people.ssh import SSHCertificateEntry, SSHCertificatesView
 from tests.support.lab.host import ROOT, LabHost
 from tests.support.lab.hosts import Lab, lab_skip_reason
 from tests.support.lab.mesh import READY_S, build_node_cli_options, invite

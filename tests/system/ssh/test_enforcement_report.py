@@ -13,10 +13,10 @@ from typing import NamedTuple
 import pytest
 
 from broker.server.holders.revocation_publishing.lagging_hosts import GRACE_S
-from broker.wire.enforcement import EnforcementView
-from broker.wire.inventory import CertificatesView, HolderKind
+from broker.wire.certificates.inventory import CertificatesView, HolderKind
 from broker.wire.node import StatusView
-from broker.wire.revocation_checks import CheckingNodesView
+from broker.wire.revocation.checks import CheckingNodesView
+from broker.wire.revocation.enforcement import EnforcementView
 from tests.support.lab.host import LabHost
 from tests.support.lab.link_simulation import LinkQuality
 from tests.support.login.programs import Laptop, open_laptop, run_provider

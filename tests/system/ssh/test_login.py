@@ -2,7 +2,7 @@
 
 import pytest
 
-from broker.wire.login import PeopleView, RoleAccess
+from broker.wire.people.login import PeopleView, RoleAccess
 from tests.support.lab.mesh import READY_S
 from tests.support.login.helpers import ALICE
 from tests.support.login.programs import Laptop, open_laptop, run_provider

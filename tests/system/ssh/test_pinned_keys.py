@@ -9,9 +9,9 @@ from cryptography.hazmat.primitives.serialization import load_ssh_public_key
 
 from broker.cli.ssh import config, pinned_keys, plan, server
 from broker.common.host import openssh
-from broker.wire.ssh import SSHTrustView
-from broker.wire.ssh_formats import encode_krl, hash_public_key
-from broker.wire.ssh_trust import SSHAnchors, SSHAuthority, SSHRevocations, SSHTrust
+from broker.wire.people.ssh import SSHTrustView
+from broker.wire.people.ssh_formats import encode_krl, hash_public_key
+from broker.wire.people.ssh_trust import SSHAnchors, SSHAuthority, SSHRevocations, SSHTrust
 from tests.support.services.third_party_programs import DOWNLOAD_DIR
 from tests.system.ssh.lab import SUITES
 

@@ -15,8 +15,8 @@ from contextlib import contextmanager
 import pytest
 
 from broker.common.host import openssh
-from broker.wire.failover import StandbyListView
-from broker.wire.rollover import RolloverView
+from broker.wire.authority.rollover import RolloverView
+from broker.wire.cluster.failover import StandbyListView
 from tests.support.lab.host import ROOT
 from tests.support.lab.mesh import READY_S
 from tests.support.polling import eventually

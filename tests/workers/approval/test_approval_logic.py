@@ -6,8 +6,8 @@ import pytest
 from broker.common.errors import SettingsError
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import ApprovalSettings
-from broker.wire import operator_names
-from broker.wire.work import RequestApproval
+from broker.wire.people import operator_names
+from broker.wire.processes.work import RequestApproval
 from workers.approval import prompt_rules
 from workers.approval.decider import DenyAllDecider, LeavePendingDecider
 from workers.approval.decider_factory import (

@@ -19,11 +19,11 @@ from broker.common.runtime.log_events import EventName
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
 from broker.common.units import UnixSeconds
-from broker.wire.approval import ApprovalListView, JoinApprovalRequest, ListApprovals
 from broker.wire.base import Reply, Request
+from broker.wire.hosts.approval import ApprovalListView, JoinApprovalRequest, ListApprovals
 from broker.wire.ids import Service
-from broker.wire.liveness import RegisterWorker, WorkerHeartbeat
-from broker.wire.work import (
+from broker.wire.processes.liveness import RegisterWorker, WorkerHeartbeat
+from broker.wire.processes.work import (
     ApprovalResult,
     CompleteWork,
     ExtendLease,

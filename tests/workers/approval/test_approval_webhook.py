@@ -23,8 +23,8 @@ from broker.common.runtime.secret_file import read_secret_file
 from broker.common.settings.loading import parse_settings
 from broker.common.settings.sections import Settings
 from broker.wire.base import Reply, Request
-from broker.wire.liveness import WorkerHeartbeat
-from broker.wire.work import ApprovalResult, CompleteWork, ExtendLease, ReleaseLease
+from broker.wire.processes.liveness import WorkerHeartbeat
+from broker.wire.processes.work import ApprovalResult, CompleteWork, ExtendLease, ReleaseLease
 from tests.support.polling import FOREVER_MS, FOREVER_S, PATIENCE_MS, eventually
 from tests.support.workers.approval_harness import ITEM, ApprovalHarness
 from tests.support.workers.fake_node import CannedResponse, FakeNode, RecordedRequest

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from broker.common.clock import wall_clock_s
 from broker.common.units import UnixSeconds
-from broker.wire.work import ApprovalResult
+from broker.wire.processes.work import ApprovalResult
 from tests.support.workers.approval_harness import ITEM
 from workers.approval.webhook_protocol import (
     SIGNATURE_HEADER,

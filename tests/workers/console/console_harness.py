@@ -2,11 +2,11 @@
 
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
-from broker.wire.enrollment import (
+from broker.wire.hosts.enrollment import (
     CreateInvite,
     InviteView,
 )
-from broker.wire.operator_names import format_operator
+from broker.wire.people.operator_names import format_operator
 from tests.support.stub_broker import StubBroker
 from tests.support.workers.server_harness import (
     EventLoopThread,

@@ -10,7 +10,7 @@ import requests
 
 from broker.common.settings.loading import load_settings
 from broker.wire.ids import Service
-from broker.wire.operator_names import OPERATOR_HEADER
+from broker.wire.people.operator_names import OPERATOR_HEADER
 from tests.support.mesh.broker_process import create_stopped_mesh, run_broker_process
 from tests.support.mesh.in_process_broker import InProcessBroker
 from tests.support.polling import PATIENCE_S, eventually

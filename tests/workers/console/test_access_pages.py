@@ -16,13 +16,17 @@ from broker.cli.node.reload_plan import get_settings_sections_for_service
 from broker.common.errors import MalformedMessageError
 from broker.server.cluster.failover import clone_detection
 from broker.wire.api import get_endpoint
-from broker.wire.approval import JoinApprovalRequest
+from broker.wire.authority.policy import PolicyPatch, PolicyView, SetPolicy
 from broker.wire.base import Reply
-from broker.wire.end_access import EndAccess
-from broker.wire.guests import GuestCertificateIssued, IssueGuestCertificate, RevokeGuest
+from broker.wire.certificates.guests import (
+    GuestCertificateIssued,
+    IssueGuestCertificate,
+    RevokeGuest,
+)
+from broker.wire.hosts.approval import JoinApprovalRequest
 from broker.wire.ids import Service
-from broker.wire.policy import PolicyPatch, PolicyView, SetPolicy
-from broker.wire.tokens import CreateToken, TokenView
+from broker.wire.people.end_access import EndAccess
+from broker.wire.people.tokens import CreateToken, TokenView
 from tests.support.mesh.in_process_broker import make_csr
 from tests.support.pages.permanent_dashboard import PermanentDashboard, run_permanent_dashboard
 from workers.console.dashboard_auth import hash_token

@@ -10,11 +10,19 @@ from pathlib import Path
 import pytest
 
 from broker.common.errors import ForbiddenError
-from broker.wire.audit import AuditView, ListAudit
 from broker.wire.base import Ack, Request
-from broker.wire.dashboard import DashboardAccess, GrantDashboardAccess, WithdrawDashboardAccess
-from broker.wire.guests import GuestCertificateIssued, IssueGuestCertificate, RevokeGuest
+from broker.wire.certificates.guests import (
+    GuestCertificateIssued,
+    IssueGuestCertificate,
+    RevokeGuest,
+)
+from broker.wire.cluster.audit import AuditView, ListAudit
 from broker.wire.ids import Service
+from broker.wire.people.dashboard import (
+    DashboardAccess,
+    GrantDashboardAccess,
+    WithdrawDashboardAccess,
+)
 from tests.support.mesh import guest_helpers
 from tests.support.mesh.in_process_broker import make_csr
 from tests.support.pages.permanent_dashboard import PermanentDashboard, run_permanent_dashboard

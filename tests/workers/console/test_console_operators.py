@@ -12,10 +12,10 @@ from broker.common.errors import MalformedMessageError, UnavailableError
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
 from broker.common.units import UnixSeconds
-from broker.wire import operator_names
-from broker.wire.authority import CAInfoView, LockAuthority
+from broker.wire.authority.ca import CAInfoView, LockAuthority
 from broker.wire.ids import Service
-from broker.wire.operator_names import (
+from broker.wire.people import operator_names
+from broker.wire.people.operator_names import (
     NAME_LENGTH_MAX,
     OPERATOR_HEADER,
     format_operator,

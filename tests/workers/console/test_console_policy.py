@@ -7,14 +7,14 @@ import pytest
 from broker.common.errors import PolicyRefusedError
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
-from broker.wire.enrollment import (
+from broker.wire.authority.policy import GetPolicy, Policy, PolicyPatch, PolicyView, SetPolicy
+from broker.wire.hosts.enrollment import (
     EnrollmentView,
     FinishTOTPRotation,
     StartTOTPRotation,
     TOTPRotationView,
 )
 from broker.wire.ids import Service
-from broker.wire.policy import GetPolicy, Policy, PolicyPatch, PolicyView, SetPolicy
 from tests.support.stub_broker import StubBroker
 from tests.support.workers.server_harness import EventLoopThread, open_unix_socket_http_client
 from tests.workers.console.console_harness import ConsoleHarness, expected_operator_name

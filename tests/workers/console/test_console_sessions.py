@@ -9,13 +9,13 @@ import requests
 
 from broker.common.errors import BadCredentialError
 from broker.common.units import Millis
-from broker.wire.approval import DecideApproval
-from broker.wire.failover import NominateStandby, TriggerRosterSync
-from broker.wire.inventory import RevokeCertificate
-from broker.wire.policy import SetPolicy
-from broker.wire.renewal import StartHookTest
-from broker.wire.roster import ListMembers, MembersView
-from broker.wire.watchdog import RestartProcess
+from broker.wire.authority.policy import SetPolicy
+from broker.wire.certificates.inventory import RevokeCertificate
+from broker.wire.cluster.failover import NominateStandby, TriggerRosterSync
+from broker.wire.hosts.approval import DecideApproval
+from broker.wire.hosts.renewal import StartHookTest
+from broker.wire.hosts.roster import ListMembers, MembersView
+from broker.wire.processes.watchdog import RestartProcess
 from tests.support.pages.dashboard_test_server import RunningDashboard, run_test_dashboard_server
 from tests.support.polling import PATIENCE_S, eventually
 from workers.console.sessions import ENTRIES_MAX, LINK_TTL_MS, SESSION_TTL_MS, SessionStore

@@ -17,16 +17,16 @@ from broker.common.errors import BadCredentialError, SettingsError
 from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
-from broker.wire.audit import ListAudit
 from broker.wire.base import Ack
-from broker.wire.enrollment import CreateInvite, InviteView
-from broker.wire.failover import RemoveStandby, TriggerRosterSync
+from broker.wire.certificates.inventory import RevokeCertificate
+from broker.wire.cluster.audit import ListAudit
+from broker.wire.cluster.failover import RemoveStandby, TriggerRosterSync
+from broker.wire.hosts.enrollment import CreateInvite, InviteView
+from broker.wire.hosts.invite import decode_invite
+from broker.wire.hosts.roster import ListMembers
 from broker.wire.ids import Service
-from broker.wire.inventory import RevokeCertificate
-from broker.wire.invite import decode_invite
 from broker.wire.node import GetNode
-from broker.wire.roster import ListMembers
-from broker.wire.tokens import AuthenticateAPIToken, CreateToken, RevokeToken, TokenView
+from broker.wire.people.tokens import AuthenticateAPIToken, CreateToken, RevokeToken, TokenView
 from contrib.generate.openapi_files import apis_by_file_name
 from tests.support.polling import PATIENCE_S
 from tests.support.stub_broker import StubBroker

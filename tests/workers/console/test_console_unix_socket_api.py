@@ -20,16 +20,9 @@ from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import ListenSettings, Settings
 from broker.common.units import UnixSeconds
-from broker.wire.approval import ApprovalView, DecideApproval, JoinApprovalRequest
-from broker.wire.authority import CAInfoView, LockAuthority, UnlockAuthority
+from broker.wire.authority.ca import CAInfoView, LockAuthority, UnlockAuthority
 from broker.wire.base import Ack
-from broker.wire.enrollment import (
-    CreateInvite,
-    EnrollmentView,
-    RevokeInvite,
-    SetTOTPEnrollmentOpen,
-)
-from broker.wire.failover import (
+from broker.wire.cluster.failover import (
     CloseMergeConflictReview,
     ListMergeConflictReviews,
     ListStandbys,
@@ -44,11 +37,18 @@ from broker.wire.failover import (
     StepDownAnswer,
     TriggerRosterSync,
 )
+from broker.wire.hosts.approval import ApprovalView, DecideApproval, JoinApprovalRequest
+from broker.wire.hosts.enrollment import (
+    CreateInvite,
+    EnrollmentView,
+    RevokeInvite,
+    SetTOTPEnrollmentOpen,
+)
+from broker.wire.hosts.invite import decode_invite
+from broker.wire.hosts.roster import ListMembers, MembersView, RevocationAnswer, RevokeMember
 from broker.wire.ids import Service
-from broker.wire.invite import decode_invite
-from broker.wire.liveness import Goodbye
 from broker.wire.node import GetNode, GetStatus, MemberListEntry, StatusView
-from broker.wire.roster import ListMembers, MembersView, RevocationAnswer, RevokeMember
+from broker.wire.processes.liveness import Goodbye
 from tests.support.polling import PATIENCE_MS, PATIENCE_S, eventually
 from tests.support.stub_broker import StubBroker, make_unenrolled_node_view
 from tests.support.workers.server_harness import (

@@ -22,31 +22,32 @@ from broker.server.authority.keys import machine_key
 from broker.server.authority.names import policy
 from broker.server.engine.peers import standby_levels
 from broker.server.handlers import HANDLERS
-from broker.wire import codec, guests
-from broker.wire import forwarding as wire
+from broker.wire import codec
+from broker.wire.authority.policy import GetPolicy, PolicyPatch, PolicyView, SetPolicy
+from broker.wire.authority.rollover import GetRollover, RolloverView, StartRollover
 from broker.wire.base import Ack, Body, Reply, Request
-from broker.wire.dashboard import WithdrawDashboardAccess
-from broker.wire.enrollment import (
+from broker.wire.certificates import guests
+from broker.wire.cluster import forwarding as wire
+from broker.wire.cluster.failover import PromoteNode, RemoveStandby, StepDown, StepDownAnswer
+from broker.wire.hosts.enrollment import (
     CreateInvite,
     InviteListView,
     InviteView,
     ListInvites,
     RevokeInvite,
 )
-from broker.wire.fact_levels import CURRENT_LEVEL, OWNERS_LEVEL, REPORTERS_LEVEL, SSH_LEVEL
-from broker.wire.facts import RequestForwarded
-from broker.wire.failover import PromoteNode, RemoveStandby, StepDown, StepDownAnswer
+from broker.wire.hosts.roster import GetRevocationPropagation, RevocationAnswer, RevokeMember
 from broker.wire.ids import Service
-from broker.wire.login import ListPeople, PeopleView
+from broker.wire.journal.fact_levels import CURRENT_LEVEL, OWNERS_LEVEL, REPORTERS_LEVEL, SSH_LEVEL
+from broker.wire.journal.facts import RequestForwarded
 from broker.wire.messages import RequestEnvelope
 from broker.wire.node import NodeEndpoint
-from broker.wire.policy import GetPolicy, PolicyPatch, PolicyView, SetPolicy
+from broker.wire.people.dashboard import WithdrawDashboardAccess
+from broker.wire.people.login import ListPeople, PeopleView
+from broker.wire.people.ssh import ListSSHCertificates, SSHCertificatesView
+from broker.wire.people.ssh_trust import AllowedRole, SSHHostReport
+from broker.wire.people.tokens import CreateToken, RevokeToken, TokenView
 from broker.wire.reasons import Reason
-from broker.wire.rollover import GetRollover, RolloverView, StartRollover
-from broker.wire.roster import GetRevocationPropagation, RevocationAnswer, RevokeMember
-from broker.wire.ssh import ListSSHCertificates, SSHCertificatesView
-from broker.wire.ssh_trust import AllowedRole, SSHHostReport
-from broker.wire.tokens import CreateToken, RevokeToken, TokenView
 from tests.support.cli.real_console import InProcessRequester
 from tests.support.mesh.failover_helpers import stop_primary_and_await_failover
 from tests.support.mesh.in_process_broker import make_csr

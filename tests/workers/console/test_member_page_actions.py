@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from broker.wire.enrollment import CreateInvite, InviteView, JoinAnswer
-from broker.wire.facts import StandbyReady, StandbyRemoved
-from broker.wire.failover import PromoteNode, PromotionAnswer
-from broker.wire.guests import GuestCertificateIssued, IssueGuestCertificate
+from broker.wire.certificates.guests import GuestCertificateIssued, IssueGuestCertificate
+from broker.wire.cluster.failover import PromoteNode, PromotionAnswer
+from broker.wire.hosts.enrollment import CreateInvite, InviteView, JoinAnswer
 from broker.wire.ids import Service
-from broker.wire.ssh import SignSSHUserKey, SSHUserCertificate
+from broker.wire.journal.facts import StandbyReady, StandbyRemoved
+from broker.wire.people.ssh import SignSSHUserKey, SSHUserCertificate
 from tests.support.mesh.in_process_broker import make_csr, make_join_request
 from tests.support.mesh.ssh_helpers import make_ssh_public_key
 from tests.support.pages.permanent_dashboard import PermanentDashboard, run_permanent_dashboard

@@ -13,10 +13,10 @@ from broker.common.errors import RevokedError, SettingsError
 from broker.common.runtime.metrics import LABEL_LENGTH_MAX, OTHER, SERIES_MAX, MetricsRecorder
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
+from broker.wire.hosts.roster import WhoAmI, WhoAmIAnswer
 from broker.wire.ids import Service
-from broker.wire.liveness import WorkerHeartbeat
-from broker.wire.metrics import GetMetrics, Metric, MetricSample, MetricsView
-from broker.wire.roster import WhoAmI, WhoAmIAnswer
+from broker.wire.monitoring.metrics import GetMetrics, Metric, MetricSample, MetricsView
+from broker.wire.processes.liveness import WorkerHeartbeat
 from tests.support.metrics_helpers import (
     Samples,
     asserts_metrics_change,

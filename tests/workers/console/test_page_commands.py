@@ -8,7 +8,7 @@ import pytest
 
 from broker.cli.context import SYSTEM_HOME
 from broker.common.display.hints import Shell
-from broker.wire.problems import Action, HealthProblem, build_problem
+from broker.wire.monitoring.problems import Action, HealthProblem, build_problem
 from tests.support.suggested_commands import ROOT, get_command_line_error
 from workers.console.site.commands import Advice, CommandFormatter, detect_shell
 

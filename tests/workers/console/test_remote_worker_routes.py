@@ -9,8 +9,16 @@ from broker.common.errors import ForbiddenError
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
 from broker.common.units import UnixSeconds
+from broker.wire.cluster.signed_statements import SignedRenewalAuthorization
+from broker.wire.hosts.renewal import (
+    CertificateInstallReply,
+    RekeyCSRReply,
+    StartCertificateInstall,
+    StartRekey,
+)
+from broker.wire.hosts.roster import WhoAmI
 from broker.wire.ids import Service
-from broker.wire.remote_workers import (
+from broker.wire.processes.remote_workers import (
     AuthorizeRemoteWorker,
     ListRemoteWorkers,
     RegisterRemoteWorkerKey,
@@ -19,14 +27,6 @@ from broker.wire.remote_workers import (
     RemoteWorkerView,
     RevokeRemoteWorker,
 )
-from broker.wire.renewal import (
-    CertificateInstallReply,
-    RekeyCSRReply,
-    StartCertificateInstall,
-    StartRekey,
-)
-from broker.wire.roster import WhoAmI
-from broker.wire.signed_statements import SignedRenewalAuthorization
 from tests.support.stub_broker import StubBroker
 from tests.support.workers.gateway_harness import LIMITS, GatewayHarness, active_member_whoami_reply
 from tests.support.workers.server_harness import (

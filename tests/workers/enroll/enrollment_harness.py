@@ -13,11 +13,11 @@ from broker.common.runtime.paths import Paths
 from broker.common.settings.loading import parse_settings
 from broker.common.settings.sections import Settings
 from broker.common.units import UnixSeconds
-from broker.wire.enrollment import IssuedCertificateChain, JoinAnswer, PublicMeshInfoReply
-from broker.wire.invite import encode_invite
+from broker.wire.hosts.enrollment import IssuedCertificateChain, JoinAnswer, PublicMeshInfoReply
+from broker.wire.hosts.invite import encode_invite
+from broker.wire.hosts.roster import WhoAmIAnswer
 from broker.wire.mesh_api import InviteTicket, JoinBody
 from broker.wire.node import NodeEndpoint
-from broker.wire.roster import WhoAmIAnswer
 from tests.support.workers.fake_node import FakeNode, RecordedRequest, Table
 from tests.support.workers.small_ca import DOMAIN, SmallCA
 from workers.enroll.join_rules import EnrollRequest

@@ -37,10 +37,10 @@ from broker.common.errors import (
 )
 from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.paths import Paths
+from broker.wire.hosts.verification_words import derive_verification_words
 from broker.wire.mesh_api import InviteEndpoint
 from broker.wire.node import Membership
 from broker.wire.reasons import Reason
-from broker.wire.verification_words import derive_verification_words
 from tests.support.errors import has_reason
 from tests.support.polling import eventually
 from tests.support.ports import reserve_ports

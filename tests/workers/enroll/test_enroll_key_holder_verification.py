@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from broker.common.clock import wall_clock_s
 from broker.common.errors import BundleRejectedError
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
-from broker.wire.roster import SignedTrustBundle
+from broker.wire.hosts.roster import SignedTrustBundle
 from tests.support.workers.small_ca import SmallCA
 from tests.workers.enroll.enrollment_harness import make_unreachable_endpoint
 from workers.enroll.key_holders import verify_trust_bundle

@@ -16,9 +16,9 @@ from broker.common.errors import (
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
 from broker.wire.base import Ack
+from broker.wire.hosts.roster import LeaveMesh, WhoAmI
 from broker.wire.ids import Service
 from broker.wire.node import Membership, NodeEndpoint
-from broker.wire.roster import LeaveMesh, WhoAmI
 from tests.support.stub_broker import StubBroker
 from tests.support.workers.fake_node import FakeNode, RecordedRequest
 from tests.support.workers.gateway_harness import GatewayHarness, active_member_whoami_reply

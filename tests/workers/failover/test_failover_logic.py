@@ -9,17 +9,17 @@ import msgspec
 import pytest
 
 from broker.common.errors import NotAMemberError, PeerUnreachableError
-from broker.wire.failover_probes import (
+from broker.wire.cluster.failover_probes import (
     DiscoveredMDNSService,
     FailoverPlan,
     HelloAnswer,
     PeerProbeResult,
 )
+from broker.wire.cluster.mdns_name import build_mdns_service_label, format_host_name_for_txt_record
+from broker.wire.cluster.signed_statements import SignedStatementGossip
 from broker.wire.hostname import LABEL_LENGTH_MAX, truncate_name_with_hash_suffix
-from broker.wire.mdns_name import build_mdns_service_label, format_host_name_for_txt_record
 from broker.wire.mesh_api import KeyHolderProbeBody
 from broker.wire.node import NodeEndpoint
-from broker.wire.signed_statements import SignedStatementGossip
 from tests.support.workers.worker_loop_helpers import GOSSIP, PIN, endpoint, make_role_report
 from workers.failover.probe_rules import (
     HINT_ADDRESSES_MAX,

@@ -18,8 +18,7 @@ from broker.common.runtime.log_events import EventName
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Discovery, FailoverSettings, Settings
 from broker.wire.base import Ack, Reply, Request
-from broker.wire.events import RoleChanged
-from broker.wire.failover_probes import (
+from broker.wire.cluster.failover_probes import (
     DiscoveredMDNSService,
     FailoverPlan,
     GetFailoverPlan,
@@ -28,10 +27,11 @@ from broker.wire.failover_probes import (
     PeerProbeResult,
     ReportProbeResults,
 )
+from broker.wire.cluster.signed_statements import SignedStatementGossip
+from broker.wire.events import RoleChanged
 from broker.wire.ids import Service
 from broker.wire.mesh_api import KeyHolderProbeBody
 from broker.wire.node import GetNode, NodeEndpoint
-from broker.wire.signed_statements import SignedStatementGossip
 from tests.support.polling import FOREVER_MS, PATIENCE_S, eventually
 from tests.support.stub_broker import StubBroker, make_unenrolled_node_view
 from tests.support.workers.fake_node import FakeNode, RecordedRequest, Table

@@ -13,8 +13,8 @@ from zeroconf import IPVersion, ServiceInfo, Zeroconf
 from broker.common.clock import boottime_ms
 from broker.common.runtime.log_events import EventName
 from broker.common.settings.sections import Discovery
-from broker.wire.failover_probes import DiscoveredMDNSService, MDNSAnnouncement
-from broker.wire.mdns_name import build_mdns_service_label
+from broker.wire.cluster.failover_probes import DiscoveredMDNSService, MDNSAnnouncement
+from broker.wire.cluster.mdns_name import build_mdns_service_label
 from tests.support.polling import assert_stays_true, eventually
 from tests.support.workers.fake_mdns import ANNOUNCEMENT, FakeMDNSBackendFactory
 from tests.support.workers.worker_loop_helpers import PIN, get_logged_event_fields

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import ListenSettings, Settings
+from broker.wire.hosts.roster import WhoAmI
 from broker.wire.ids import Service
-from broker.wire.roster import WhoAmI
 from tests.support.polling import eventually
 from tests.support.stub_broker import StubBroker
 from tests.support.workers.gateway_harness import LIMITS, GatewayHarness, active_member_whoami_reply

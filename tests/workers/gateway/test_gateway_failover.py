@@ -18,23 +18,10 @@ from broker.common.errors import ForbiddenError, ForkedError, StaleTermError, Wi
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
 from broker.common.units import UnixSeconds
-from broker.wire import copy_transfer
 from broker.wire.base import Ack, Request
-from broker.wire.failover_probes import HelloAnswer, KeyHolderProbe
-from broker.wire.ids import Service
-from broker.wire.mesh_api import (
-    HeartbeatBody,
-    InstallCertificateBody,
-    KeyHolderProbeBody,
-    RekeyCSRRequestBody,
-)
-from broker.wire.renewal import (
-    CertificateInstallReply,
-    RekeyCSRReply,
-    StartCertificateInstall,
-    StartRekey,
-)
-from broker.wire.replication import (
+from broker.wire.cluster import copy_transfer
+from broker.wire.cluster.failover_probes import HelloAnswer, KeyHolderProbe
+from broker.wire.cluster.replication import (
     MARKS_MAX,
     EncryptedCAKeyPackage,
     FetchCAKey,
@@ -48,7 +35,20 @@ from broker.wire.replication import (
     ReadJournal,
     ReportStandbyReady,
 )
-from broker.wire.roster import HeartbeatAnswer, RecordHeartbeat, WhoAmI
+from broker.wire.hosts.renewal import (
+    CertificateInstallReply,
+    RekeyCSRReply,
+    StartCertificateInstall,
+    StartRekey,
+)
+from broker.wire.hosts.roster import HeartbeatAnswer, RecordHeartbeat, WhoAmI
+from broker.wire.ids import Service
+from broker.wire.mesh_api import (
+    HeartbeatBody,
+    InstallCertificateBody,
+    KeyHolderProbeBody,
+    RekeyCSRRequestBody,
+)
 from tests.support.polling import FOREVER_S, PATIENCE_S, eventually
 from tests.support.stub_broker import StubBroker
 from tests.support.workers.gateway_harness import LIMITS, GatewayHarness, active_member_whoami_reply

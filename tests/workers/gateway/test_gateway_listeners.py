@@ -15,16 +15,16 @@ from broker.common.errors import NotPrimaryError, RevokedError, ThrottledError
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
-from broker.wire.enrollment import (
+from broker.wire.hosts.enrollment import (
     CACertificatesAndCRLsReply,
     GetCACertificatesAndCRLs,
     JoinAnswer,
     JoinMeshRequest,
 )
+from broker.wire.hosts.roster import GetTrustBundle, TrustBundleReply, WhoAmI
 from broker.wire.ids import Service
 from broker.wire.messages import RequestEnvelope
 from broker.wire.node import GetNode, MeshView
-from broker.wire.roster import GetTrustBundle, TrustBundleReply, WhoAmI
 from tests.support.polling import FOREVER_S, PATIENCE_MS, eventually
 from tests.support.stub_broker import StubBroker, make_unenrolled_node_view
 from tests.support.workers.gateway_harness import (

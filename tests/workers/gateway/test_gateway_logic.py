@@ -11,7 +11,7 @@ from broker.common.errors import (
     map_error_codes_to_classes,
 )
 from broker.common.units import UnixSeconds
-from broker.wire.roster import AuthenticatedPeer
+from broker.wire.hosts.roster import AuthenticatedPeer
 from tests.support.stub_broker import make_unenrolled_node_view
 from workers.gateway import peer_identity
 from workers.gateway.peer_identity import decode_peer_certificate

@@ -14,8 +14,8 @@ import pytest
 from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.paths import Paths
 from broker.wire.events import CertificateChanged
-from broker.wire.liveness import Goodbye, RegisterWorker, WorkerHeartbeat
-from broker.wire.roster import WhoAmI, WhoAmIAnswer
+from broker.wire.hosts.roster import WhoAmI, WhoAmIAnswer
+from broker.wire.processes.liveness import Goodbye, RegisterWorker, WorkerHeartbeat
 from tests.support.polling import PATIENCE_S, eventually
 from tests.support.ports import reserve_ports
 from tests.support.stub_broker import StubBroker

@@ -9,11 +9,11 @@ import pytest
 from broker.common.errors import CALockedError, CertificateExpiredError, NotPrimaryError
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
-from broker.wire.enrollment import IssuedCertificateChain
+from broker.wire.hosts.enrollment import IssuedCertificateChain
+from broker.wire.hosts.renewal import RenewalAnswer, RenewExpiredCertificate
+from broker.wire.hosts.roster import WhoAmI
 from broker.wire.ids import Service
 from broker.wire.node import GetNode, MeshView
-from broker.wire.renewal import RenewalAnswer, RenewExpiredCertificate
-from broker.wire.roster import WhoAmI
 from tests.support.polling import PATIENCE_MS
 from tests.support.stub_broker import StubBroker, make_unenrolled_node_view
 from tests.support.workers.gateway_harness import GatewayHarness, active_member_whoami_reply

@@ -13,15 +13,15 @@ from broker.common.errors import NotFoundError, RevokedError, StorageError
 from broker.server.authority.signing import crl
 from broker.server.engine.peers import peer_auth
 from broker.wire.base import Reply
-from broker.wire.guests import RevokeGuest
+from broker.wire.certificates.guests import RevokeGuest
+from broker.wire.hosts.roster import GetTrustBundle, InstallTrustBundle, RevokeMember
 from broker.wire.ids import Service
-from broker.wire.revocation_checks import (
+from broker.wire.revocation.checks import (
     CheckingNodesView,
     CheckState,
     GetCheckState,
     ListCheckingNodes,
 )
-from broker.wire.roster import GetTrustBundle, InstallTrustBundle, RevokeMember
 from tests.support.login import helpers as login
 from tests.support.mesh import backup_helpers, rollover_steps
 from tests.support.mesh.crl_helpers import request_crl_test_certificates

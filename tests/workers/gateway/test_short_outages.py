@@ -10,7 +10,7 @@ import pytest
 from broker.common.errors import UnavailableError
 from broker.common.settings.sections import OCSPSettings, Settings
 from broker.wire.ids import Service
-from broker.wire.ocsp import GetOCSPResponse, OCSPReply
+from broker.wire.revocation.ocsp import GetOCSPResponse, OCSPReply
 from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.revocation.clients import build_ocsp_request, encode_header, issue
 from tests.support.revocation.cluster import Cluster

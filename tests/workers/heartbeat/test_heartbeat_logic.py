@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 
 from broker.common.units import UnixSeconds
+from broker.wire.hosts.roster import HeartbeatAnswer, HeartbeatPlan
 from broker.wire.node import NodeEndpoint
-from broker.wire.roster import HeartbeatAnswer, HeartbeatPlan
 from tests.support.workers.worker_loop_helpers import GOSSIP, PIN, endpoint
 from workers.heartbeat import heartbeat_rules
 from workers.heartbeat.heartbeat_rules import (

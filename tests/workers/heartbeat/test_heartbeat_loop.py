@@ -14,19 +14,19 @@ from broker.common.errors import NotAMemberError, RevokedError
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import HeartbeatSettings, Settings
-from broker.wire import copy_transfer
-from broker.wire.backup_copies import CopyOffer
 from broker.wire.base import Ack, Reply, Request
+from broker.wire.cluster import copy_transfer
+from broker.wire.cluster.backup_copies import CopyOffer
 from broker.wire.events import RoleChanged
-from broker.wire.ids import Service
-from broker.wire.mesh_api import HeartbeatBody
-from broker.wire.node import GetNode, NodeEndpoint
-from broker.wire.roster import (
+from broker.wire.hosts.roster import (
     GetHeartbeatPlan,
     HeartbeatAnswer,
     HeartbeatPlan,
     ReportHeartbeatReply,
 )
+from broker.wire.ids import Service
+from broker.wire.mesh_api import HeartbeatBody
+from broker.wire.node import GetNode, NodeEndpoint
 from tests.support.polling import FOREVER_S, eventually
 from tests.support.stub_broker import StubBroker, make_unenrolled_node_view
 from tests.support.workers.fake_node import FakeNode, RecordedRequest, Table

@@ -18,9 +18,9 @@ from broker.common.settings.loading import parse_settings
 from broker.common.settings.sections import Settings
 from broker.wire.base import Ack
 from broker.wire.ids import Service
-from broker.wire.reporters import LentTargets
-from broker.wire.sharing import GetSharedFiles, SharedFiles
-from broker.wire.work import (
+from broker.wire.monitoring.reporters import LentTargets
+from broker.wire.monitoring.sharing import GetSharedFiles, SharedFiles
+from broker.wire.processes.work import (
     CompleteWork,
     Lease,
     LeaseWork,

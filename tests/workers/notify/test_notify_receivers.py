@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import ApprovalSettings
-from broker.wire.notifications import Notification
+from broker.wire.monitoring.notifications import Notification
 from tests.support.workers.fake_node import CannedResponse, FakeNode, RecordedRequest
 from tests.support.workers.notify_helpers import (
     NOTICE,

@@ -26,20 +26,23 @@ from broker.common.runtime.paths import Paths, resolve_node_paths
 from broker.common.runtime.zmq_curve_keys import generate_key_pair, load_worker_key_pair
 from broker.common.settings.loading import parse_settings
 from broker.wire.base import Ack
-from broker.wire.enrollment import IssuedCertificateChain
-from broker.wire.ids import Service
-from broker.wire.liveness import Goodbye, WorkerHeartbeat
-from broker.wire.mesh_api import InstallCertificateBody, RekeyCSRRequestBody
-from broker.wire.node import GetNode, Membership, NodeEndpoint, NodeView
-from broker.wire.remote_workers import RegisterRemoteWorkerKeyBody, RemoteWorkerConnectionInfo
-from broker.wire.renewal import (
+from broker.wire.cluster.signed_statements import SignedRenewalAuthorization
+from broker.wire.hosts.enrollment import IssuedCertificateChain
+from broker.wire.hosts.renewal import (
     CertificateInstallReply,
     RekeyCSRReply,
     RenewalAnswer,
     RenewWithLease,
 )
-from broker.wire.signed_statements import SignedRenewalAuthorization
-from broker.wire.work import (
+from broker.wire.ids import Service
+from broker.wire.mesh_api import InstallCertificateBody, RekeyCSRRequestBody
+from broker.wire.node import GetNode, Membership, NodeEndpoint, NodeView
+from broker.wire.processes.liveness import Goodbye, WorkerHeartbeat
+from broker.wire.processes.remote_workers import (
+    RegisterRemoteWorkerKeyBody,
+    RemoteWorkerConnectionInfo,
+)
+from broker.wire.processes.work import (
     CompleteWork,
     InstallResult,
     Lease,

@@ -11,7 +11,7 @@ from typing_extensions import override
 from broker.common.clock import boottime_ms
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
-from broker.wire.work import InstallResult
+from broker.wire.processes.work import InstallResult
 from tests.support.workers.small_ca import DOMAIN, SmallCA
 from workers.renewal.certificate_deployer import CertificateDeployer
 from workers.renewal.hook import (

@@ -12,13 +12,13 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from broker.common.runtime.paths import Paths
 from broker.common.settings.loading import load_settings
 from broker.common.units import UnixSeconds
-from broker.wire import renewal_proofs
 from broker.wire.base import Ack
-from broker.wire.enrollment import IssuedCertificateChain
+from broker.wire.hosts import renewal_proofs
+from broker.wire.hosts.enrollment import IssuedCertificateChain
+from broker.wire.hosts.renewal import RenewalAnswer, ReportOwnCertificate
 from broker.wire.mesh_api import RenewExpiredBody
 from broker.wire.node import GetNode, Membership, NodeEndpoint
-from broker.wire.renewal import RenewalAnswer, ReportOwnCertificate
-from broker.wire.work import (
+from broker.wire.processes.work import (
     CompleteWork,
     ExtendLease,
     InstallResult,

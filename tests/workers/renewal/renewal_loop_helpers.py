@@ -8,14 +8,14 @@ from cryptography import x509
 from broker.common.runtime.paths import Paths
 from broker.common.settings.loading import load_settings
 from broker.wire.base import Ack
-from broker.wire.enrollment import IssuedCertificateChain
-from broker.wire.node import Membership, NodeEndpoint
-from broker.wire.renewal import (
+from broker.wire.hosts.enrollment import IssuedCertificateChain
+from broker.wire.hosts.renewal import (
     RenewalAnswer,
     RenewWithLease,
     ReportOwnCertificate,
 )
-from broker.wire.work import (
+from broker.wire.node import Membership, NodeEndpoint
+from broker.wire.processes.work import (
     CompleteWork,
     ExtendLease,
     Lease,

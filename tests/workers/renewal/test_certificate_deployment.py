@@ -12,7 +12,7 @@ from cryptography import x509
 from broker.common.errors import CSRRejectedError
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
-from broker.wire.work import InstallResult
+from broker.wire.processes.work import InstallResult
 from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.workers.small_ca import DAY, DOMAIN, SmallCA
 from workers.renewal.certificate_deployer import CertificateDeployer

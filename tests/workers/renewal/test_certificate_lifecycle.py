@@ -19,13 +19,17 @@ from broker.common.host import openssh, sshd
 from broker.common.host.service_files import SERVICES_DIR
 from broker.common.runtime.metrics import MetricsRecorder
 from broker.common.units import DAY_S
-from broker.wire.guests import AuthorizeServiceCertificate, GuestView, IssueServiceCertificate
+from broker.wire.authority.policy import PolicyPatch, PolicyView, SetPolicy
+from broker.wire.certificates.guests import (
+    AuthorizeServiceCertificate,
+    GuestView,
+    IssueServiceCertificate,
+)
+from broker.wire.hosts.renewal import RenewalAnswer
+from broker.wire.hosts.roster import RevocationAnswer, RevokeMember
 from broker.wire.ids import Service
-from broker.wire.policy import PolicyPatch, PolicyView, SetPolicy
-from broker.wire.renewal import RenewalAnswer
-from broker.wire.roster import RevocationAnswer, RevokeMember
-from broker.wire.ssh import CertifySSHHost, GetSSHTrust, SSHHostCertificate, SSHTrustView
-from broker.wire.ssh_trust import SSHAnchors
+from broker.wire.people.ssh import CertifySSHHost, GetSSHTrust, SSHHostCertificate, SSHTrustView
+from broker.wire.people.ssh_trust import SSHAnchors
 from tests.support.mesh import guest_helpers, rollover_steps, ssh_helpers
 from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.mesh.rollover_mesh import RolloverMesh

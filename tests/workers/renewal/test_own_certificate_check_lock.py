@@ -11,7 +11,7 @@ from broker.common.settings.sections import Settings
 from broker.common.units import UnixSeconds
 from broker.wire.base import Ack, Request
 from broker.wire.node import NodeView
-from broker.wire.work import LeaseWork, LeaseWorkReply
+from broker.wire.processes.work import LeaseWork, LeaseWorkReply
 from tests.support.cli.sample_views import membership
 from tests.support.stub_broker import make_unenrolled_node_view
 from workers.renewal.certificate_monitor_lock import CertificateMonitorLock

@@ -14,9 +14,9 @@ from broker.common.errors import (
     StorageError,
     UnavailableError,
 )
+from broker.wire.hosts.renewal import RenewWithLease
 from broker.wire.mesh_api import InstallCertificateBody, RekeyCSRRequestBody
-from broker.wire.renewal import RenewWithLease
-from broker.wire.work import (
+from broker.wire.processes.work import (
     CompleteWork,
     ExtendLease,
     InstallResult,

@@ -7,9 +7,9 @@ from msgspec.structs import replace
 
 from broker.common.clock import boottime_ms
 from broker.common.errors import StorageError
+from broker.wire.hosts.renewal import ReportOwnCertificate
 from broker.wire.ids import Service
-from broker.wire.renewal import ReportOwnCertificate
-from broker.wire.work import LeaseWork
+from broker.wire.processes.work import LeaseWork
 from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.workers.small_ca import SmallCA
 from tests.support.workers.worker_loop_helpers import open_worker_context

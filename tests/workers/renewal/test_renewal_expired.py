@@ -23,12 +23,12 @@ from broker.common.errors import (
     RevokedError,
 )
 from broker.common.runtime.paths import Paths
-from broker.wire import renewal_proofs
 from broker.wire.base import Ack
+from broker.wire.hosts import renewal_proofs
+from broker.wire.hosts.renewal import RenewalAnswer
 from broker.wire.mesh_api import RenewExpiredBody
 from broker.wire.node import NodeEndpoint
-from broker.wire.renewal import RenewalAnswer
-from broker.wire.work import (
+from broker.wire.processes.work import (
     InstallResult,
     WorkFailed,
 )

@@ -32,9 +32,16 @@ from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import RenewalSettings, Settings
 from broker.common.units import UnixSeconds
 from broker.wire.base import Ack, Request
+from broker.wire.certificates.service_page import ServiceRenewalsView, TakeServiceRenewals
 from broker.wire.events import CALockStateChanged, RoleChanged, WorkAvailable
+from broker.wire.hosts.renewal import (
+    CertificateInstallReply,
+    RekeyCSRReply,
+    RenewalAnswer,
+    RenewWithLease,
+    ReportOwnCertificate,
+)
 from broker.wire.ids import Service
-from broker.wire.liveness import WorkerHeartbeat
 from broker.wire.mesh_api import (
     InstallCertificateBody,
     RekeyCSRRequestBody,
@@ -42,15 +49,8 @@ from broker.wire.mesh_api import (
     ReportInstalledCertificateBody,
 )
 from broker.wire.node import GetNode, Membership
-from broker.wire.renewal import (
-    CertificateInstallReply,
-    RekeyCSRReply,
-    RenewalAnswer,
-    RenewWithLease,
-    ReportOwnCertificate,
-)
-from broker.wire.service_page import ServiceRenewalsView, TakeServiceRenewals
-from broker.wire.work import (
+from broker.wire.processes.liveness import WorkerHeartbeat
+from broker.wire.processes.work import (
     CompleteWork,
     ExtendLease,
     GenerateKeyAndCSR,

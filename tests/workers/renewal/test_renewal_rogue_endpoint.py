@@ -5,8 +5,8 @@ from collections.abc import Callable
 import pytest
 
 from broker.common.runtime.paths import Paths
-from broker.wire.renewal import RenewalAnswer
-from broker.wire.work import InstallResult, WorkFailed
+from broker.wire.hosts.renewal import RenewalAnswer
+from broker.wire.processes.work import InstallResult, WorkFailed
 from tests.support.workers.fake_node import FakeNode
 from tests.support.workers.small_ca import SmallCA
 from tests.workers.renewal import expired_member as expired

@@ -12,10 +12,10 @@ from broker.common.errors import CSRRejectedError, NoMeshError, PeerUnreachableE
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
 from broker.wire.base import Ack, Reply, Request
+from broker.wire.cluster.replication import GetRosterSyncPlan, RosterSyncPlan
+from broker.wire.hosts.roster import InstallTrustBundle, SignedTrustBundle, TrustBundleInstalled
 from broker.wire.ids import Service
 from broker.wire.node import GetNode, Membership, NodeEndpoint
-from broker.wire.replication import GetRosterSyncPlan, RosterSyncPlan
-from broker.wire.roster import InstallTrustBundle, SignedTrustBundle, TrustBundleInstalled
 from tests.support.polling import PATIENCE_S
 from tests.support.stub_broker import StubBroker
 from tests.support.workers import tls_server_test_ca

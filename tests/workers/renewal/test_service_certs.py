@@ -16,9 +16,9 @@ from broker.common.host import service_files
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
 from broker.server.rules.pki.authority import der_to_pem
-from broker.wire.deployments import ServiceRenewal
-from broker.wire.enrollment import IssuedCertificateChain
-from broker.wire.guests import RenewServiceBody
+from broker.wire.certificates.deployments import ServiceRenewal
+from broker.wire.certificates.guests import RenewServiceBody
+from broker.wire.hosts.enrollment import IssuedCertificateChain
 from tests.support.mesh.in_process_mesh import FakeClock, install_fake_clock
 from tests.support.pki.factories import create_test_ca
 from tests.support.tls_devices import TLSDevice

@@ -11,7 +11,7 @@ from broker.common.deploy.messages import Source
 from broker.common.deploy.service import SOURCE_KEYS_DIR
 from broker.common.units import DAY_S, HOUR_S
 from broker.server.rules.pki.authority import der_to_pem
-from broker.wire.deployments import ServiceRenewal
+from broker.wire.certificates.deployments import ServiceRenewal
 from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.pki.factories import create_test_ca
 from tests.support.pki.public_ca import NAME, PublicCA

@@ -13,7 +13,7 @@ from broker.common.deploy import units
 from broker.common.deploy.messages import DeployRequest, Destination
 from broker.common.deploy.service import ServiceDescription
 from broker.common.deploy.sites import read_sites
-from broker.wire.problems import ProblemCode
+from broker.wire.monitoring.problems import ProblemCode
 from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.polling import eventually
 from tests.support.workers.fake_sites import FakeSites

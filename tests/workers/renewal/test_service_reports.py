@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from broker.common.deploy.messages import DeployResult
 from broker.common.deploy.service import STATUS_FILE, read_status
 from broker.common.errors import ApprovalDeniedError, ApprovalPendingError
-from broker.wire.deployments import judge_report
+from broker.wire.certificates.deployments import judge_report
 from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.tls_devices import TLSDevice
 from tests.support.workers.service_cert_harness import (

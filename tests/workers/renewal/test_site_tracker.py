@@ -12,8 +12,8 @@ from broker.common.clock import wall_clock_s
 from broker.common.deploy.service import ServiceDescription, ServiceStatus
 from broker.common.host.service_files import SERVICES_DIR
 from broker.common.settings.probe_target import list_client_paths
-from broker.wire.deployments import DeploymentReport
-from broker.wire.revocation_checks import ReportSites
+from broker.wire.certificates.deployments import DeploymentReport
+from broker.wire.revocation.checks import ReportSites
 from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.workers.fake_sites import FakeSites
 from workers.renewal import client_paths

@@ -11,17 +11,17 @@ from broker.common.errors import BundleRejectedError
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
-from broker.wire.backup import (
+from broker.wire.base import Ack, Reply, Request
+from broker.wire.cluster.backup import (
     GetRestorePollPlan,
     PostRestoreBundleQueryPlan,
     PostRestoreMemberToQuery,
     SubmitBundleFetchedAfterRestore,
 )
-from broker.wire.base import Ack, Reply, Request
+from broker.wire.cluster.replication import GetRosterSyncPlan, RosterSyncPlan
 from broker.wire.codec import convert_error_to_reply
 from broker.wire.ids import Service
 from broker.wire.node import GetNode
-from broker.wire.replication import GetRosterSyncPlan, RosterSyncPlan
 from tests.support.stub_broker import StubBroker
 from tests.support.workers.fake_node import FakeNode
 from tests.support.workers.small_ca import SmallCA, derive_member_id

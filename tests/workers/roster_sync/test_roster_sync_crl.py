@@ -14,7 +14,7 @@ from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
 from broker.common.units import UnixSeconds
 from broker.wire.base import Reply, Request
-from broker.wire.enrollment import (
+from broker.wire.hosts.enrollment import (
     CACertificatesAndCRLsReply,
     CRLInstalled,
     GetCACertificatesAndCRLs,
@@ -22,7 +22,7 @@ from broker.wire.enrollment import (
 )
 from broker.wire.ids import Service
 from broker.wire.node import GetNode, Membership
-from broker.wire.revocation_checks import HOLDERS_FILE, GetRevokedHolders, RevokedHolders
+from broker.wire.revocation.checks import HOLDERS_FILE, GetRevokedHolders, RevokedHolders
 from tests.support.polling import eventually
 from tests.support.stub_broker import StubBroker
 from tests.support.workers.fake_node import FakeNode, RecordedRequest

@@ -13,9 +13,7 @@ from broker.common.errors import MalformedMessageError, NotAMemberError
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
 from broker.common.units import UnixSeconds
-from broker.wire.base import Ack, Reply, Request
-from broker.wire.ids import Service
-from broker.wire.key_slots import (
+from broker.wire.authority.key_slots import (
     AddKeySlot,
     FetchKeyShare,
     GetKeyShareTransferPlan,
@@ -28,9 +26,11 @@ from broker.wire.key_slots import (
     StoreKeyShareBody,
     UnlockWithTOTP,
 )
+from broker.wire.base import Ack, Reply, Request
+from broker.wire.cluster.replication import GetRosterSyncPlan, RosterSyncPlan
+from broker.wire.hosts.roster import AuthenticatedPeer
+from broker.wire.ids import Service
 from broker.wire.node import GetNode
-from broker.wire.replication import GetRosterSyncPlan, RosterSyncPlan
-from broker.wire.roster import AuthenticatedPeer
 from tests.support.stub_broker import StubBroker
 from tests.support.workers.fake_node import FakeNode, RecordedRequest
 from tests.support.workers.small_ca import SmallCA

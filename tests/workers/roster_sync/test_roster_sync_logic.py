@@ -13,9 +13,9 @@ from broker.common.errors import (
     MalformedMessageError,
     PeerUnreachableError,
 )
+from broker.wire.cluster.replication import JournalPageApplied
+from broker.wire.hosts.roster import SignedTrustBundle
 from broker.wire.node import NodeEndpoint, NodeView
-from broker.wire.replication import JournalPageApplied
-from broker.wire.roster import SignedTrustBundle
 from tests.support.workers.worker_loop_helpers import endpoint, make_enrolled_node_view
 from workers.roster_sync.polling import (
     BUNDLE_BYTES_MAX,

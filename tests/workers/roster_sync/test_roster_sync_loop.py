@@ -12,10 +12,10 @@ from broker.common.runtime.log_events import EventName
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
 from broker.wire.base import Reply, Request
+from broker.wire.cluster.replication import GetRosterSyncPlan, RosterSyncPlan
+from broker.wire.hosts.roster import InstallTrustBundle, SignedTrustBundle, TrustBundleInstalled
 from broker.wire.ids import Service
 from broker.wire.node import GetNode, NodeEndpoint
-from broker.wire.replication import GetRosterSyncPlan, RosterSyncPlan
-from broker.wire.roster import InstallTrustBundle, SignedTrustBundle, TrustBundleInstalled
 from tests.support.stub_broker import StubBroker, make_unenrolled_node_view
 from tests.support.workers.fake_node import FakeNode, RecordedRequest
 from tests.support.workers.small_ca import SmallCA

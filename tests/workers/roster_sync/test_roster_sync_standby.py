@@ -21,10 +21,7 @@ from broker.common.runtime.log_events import EventName
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
 from broker.wire.base import Ack, Reply, Request
-from broker.wire.events import RoleChanged, RosterSyncRequested
-from broker.wire.ids import Service
-from broker.wire.node import GetNode, NodeEndpoint
-from broker.wire.replication import (
+from broker.wire.cluster.replication import (
     EncryptedCAKeyPackage,
     FetchCAKeyBody,
     GetRosterSyncPlan,
@@ -38,7 +35,10 @@ from broker.wire.replication import (
     MergeUnreplicatedEntriesReply,
     RosterSyncPlan,
 )
-from broker.wire.roster import InstallTrustBundle, SignedTrustBundle, TrustBundleInstalled
+from broker.wire.events import RoleChanged, RosterSyncRequested
+from broker.wire.hosts.roster import InstallTrustBundle, SignedTrustBundle, TrustBundleInstalled
+from broker.wire.ids import Service
+from broker.wire.node import GetNode, NodeEndpoint
 from tests.support.polling import PATIENCE_S, eventually
 from tests.support.stub_broker import StubBroker
 from tests.support.workers.fake_node import CannedResponse, FakeNode, RecordedRequest

@@ -20,7 +20,7 @@ from broker.common.certfiles.pem import WEB_PAGE
 from broker.common.runtime.paths import Paths, resolve_node_paths
 from broker.common.settings.sections import NO_PROXY, OutboundSettings, Settings
 from broker.server.rules.pki.authority import der_to_pem
-from broker.wire.revocation_checks import HOLDERS_FILE, RevokedHolders
+from broker.wire.revocation.checks import HOLDERS_FILE, RevokedHolders
 from tests.support.pki.factories import authority
 from tests.support.workers.fake_node import CannedResponse, FakeNode
 from tests.support.workers.small_ca import SmallCA, derive_member_id

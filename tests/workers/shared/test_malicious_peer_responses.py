@@ -8,10 +8,10 @@ import pytest
 
 from broker.common.errors import ErrorCode, MeshError, OversizedMessageError
 from broker.common.runtime.paths import Paths
+from broker.wire.hosts.renewal import CertificateInstallReply
+from broker.wire.hosts.roster import WhoAmIAnswer
 from broker.wire.mesh_api import ProblemDocument
-from broker.wire.renewal import CertificateInstallReply
-from broker.wire.roster import WhoAmIAnswer
-from broker.wire.work import InstallResult, WorkFailed
+from broker.wire.processes.work import InstallResult, WorkFailed
 from tests.support.workers.fake_node import CannedResponse, FakeNode
 from tests.support.workers.push_renewal_harness import FakeBroker, FakePeers, run_push_renewal
 from tests.support.workers.small_ca import SmallCA

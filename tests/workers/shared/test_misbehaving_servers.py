@@ -19,8 +19,8 @@ import requests
 
 from broker.common.errors import MalformedMessageError, MeshError
 from broker.common.runtime.paths import Paths
+from broker.wire.hosts.roster import WhoAmIAnswer
 from broker.wire.node import NodeEndpoint
-from broker.wire.roster import WhoAmIAnswer
 from tests.support.polling import FOREVER_S, PATIENCE_S, eventually
 from tests.support.workers.small_ca import DOMAIN, SmallCA
 from tests.workers.shared.enrolled_home import install_certificate_and_membership

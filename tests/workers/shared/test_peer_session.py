@@ -25,11 +25,11 @@ from broker.common.errors import (
 )
 from broker.common.runtime.paths import Paths
 from broker.wire.base import Ack
+from broker.wire.cluster.replication import JournalLongPollBody
+from broker.wire.hosts.roster import WhoAmIAnswer
 from broker.wire.mesh_api import ReportInstalledCertificateBody
 from broker.wire.node import NodeEndpoint
 from broker.wire.reasons import Reason
-from broker.wire.replication import JournalLongPollBody
-from broker.wire.roster import WhoAmIAnswer
 from tests.support.errors import has_reason
 from tests.support.polling import FOREVER_S, PATIENCE_S, eventually
 from tests.support.ports import reserve_ports

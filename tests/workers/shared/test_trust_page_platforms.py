@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from broker.wire.enrollment import CACertificatesAndCRLsReply
+from broker.wire.hosts.enrollment import CACertificatesAndCRLsReply
 from tests.support.workers.small_ca import SmallCA
 from workers.shared.trust_page import content
 

@@ -19,9 +19,9 @@ from broker.wire.base import Ack
 from broker.wire.codec import encode
 from broker.wire.events import RosterChanged, WorkAvailable
 from broker.wire.ids import Service
-from broker.wire.liveness import SILENCE_MS_MAX, Goodbye, RegisterWorker, WorkerHeartbeat
 from broker.wire.node import GetNode
-from broker.wire.work import ReleaseLease
+from broker.wire.processes.liveness import SILENCE_MS_MAX, Goodbye, RegisterWorker, WorkerHeartbeat
+from broker.wire.processes.work import ReleaseLease
 from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.polling import FOREVER_MS, PATIENCE_S, assert_stays_true, eventually
 from tests.support.stub_broker import StubBroker

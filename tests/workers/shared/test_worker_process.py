@@ -12,8 +12,8 @@ import pytest
 
 from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.paths import Paths
-from broker.wire.liveness import Goodbye, RegisterWorker, WorkerHeartbeat
-from broker.wire.watchdog import ReportProcesses
+from broker.wire.processes.liveness import Goodbye, RegisterWorker, WorkerHeartbeat
+from broker.wire.processes.watchdog import ReportProcesses
 from tests.support.polling import PATIENCE_S, accepts_connections, eventually
 from tests.support.stub_broker import StubBroker
 

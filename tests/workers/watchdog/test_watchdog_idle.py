@@ -12,7 +12,7 @@ import zmq
 from broker.common.clock import boottime_ms
 from broker.common.runtime.paths import Paths
 from broker.wire.messages import ReplyEnvelope
-from broker.wire.watchdog import OverdueProcess, OverdueProcessesView
+from broker.wire.processes.watchdog import OverdueProcess, OverdueProcessesView
 from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.polling import assert_stays_true, eventually
 from workers.watchdog import supervisord_wakeup

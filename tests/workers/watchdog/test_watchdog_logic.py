@@ -5,8 +5,8 @@ from itertools import pairwise
 import pytest
 
 from broker.common.units import Millis
-from broker.wire.failover import StepDown
-from broker.wire.watchdog import KEY_HOLDER_GROUPS, OverdueProcess, PendingProcessRestart
+from broker.wire.cluster.failover import StepDown
+from broker.wire.processes.watchdog import KEY_HOLDER_GROUPS, OverdueProcess, PendingProcessRestart
 from workers.watchdog.restart_rules import (
     CONFIRM_MS,
     REPAIR_MS_MAX,

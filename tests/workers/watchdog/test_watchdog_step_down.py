@@ -10,7 +10,7 @@ from broker.client import BrokerClient, Subscription
 from broker.common.errors import ConflictError, NotPrimaryError
 from broker.common.runtime.paths import Paths
 from broker.wire.base import Reply
-from broker.wire.failover import StepDown, StepDownAnswer
+from broker.wire.cluster.failover import StepDown, StepDownAnswer
 from broker.wire.ids import Service
 from tests.support.polling import FOREVER_MS, PATIENCE_S, eventually
 from tests.support.stub_broker import StubBroker

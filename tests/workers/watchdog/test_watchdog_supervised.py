@@ -19,9 +19,9 @@ from broker.common.clock import boottime_ms
 from broker.common.errors import NotPrimaryError
 from broker.common.runtime.paths import Paths
 from broker.wire.base import Reply
-from broker.wire.failover import StepDown
-from broker.wire.liveness import RegisterWorker, WorkerHeartbeat
-from broker.wire.watchdog import (
+from broker.wire.cluster.failover import StepDown
+from broker.wire.processes.liveness import RegisterWorker, WorkerHeartbeat
+from broker.wire.processes.watchdog import (
     OverdueProcess,
     OverdueProcessesView,
     PendingProcessRestart,

@@ -12,7 +12,7 @@ import msgspec
 
 from broker.common.errors import ErrorCode, MeshError
 from broker.common.text import TEXT_LENGTH_MAX, replace_unprintable
-from broker.wire.challenges import ACMEAuthorizationState
+from broker.wire.certificates.challenges import ACMEAuthorizationState
 from workers.shared.httpserver.problem import HTTPError, to_retry_after_seconds
 
 ERROR_PREFIX = "urn:ietf:params:acme:error:"

@@ -18,10 +18,14 @@ import msgspec
 from broker.common.certfiles.pem import split_concatenated_der
 from broker.common.display.formatting import format_rfc3339
 from broker.common.units import UnixSeconds
-from broker.wire.acme import CONTACTS_MAX, ACMEAccount, ACMECertificate, ACMEOrder
-from broker.wire.challenges import ACMEAuthorizationState, ProofState, get_challenge_types_for_name
+from broker.wire.certificates.acme import CONTACTS_MAX, ACMEAccount, ACMECertificate, ACMEOrder
+from broker.wire.certificates.challenges import (
+    ACMEAuthorizationState,
+    ProofState,
+    get_challenge_types_for_name,
+)
+from broker.wire.certificates.key_authorization import derive_challenge_token
 from broker.wire.hostname import is_ip_address
-from broker.wire.key_authorization import derive_challenge_token
 from workers.acme.logic import problems
 from workers.acme.logic.jws import decode_base64url
 from workers.acme.logic.urls import BaseURL

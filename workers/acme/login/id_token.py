@@ -20,7 +20,13 @@ from broker.common.duration import format_duration_floor
 from broker.common.errors import BadCredentialError
 from broker.common.units import UnixSeconds
 from broker.wire.ids import Text
-from broker.wire.login import CLAIM_LENGTH_MAX, GROUPS_MAX, Claim, LoginConfig, VerifiedClaims
+from broker.wire.people.login import (
+    CLAIM_LENGTH_MAX,
+    GROUPS_MAX,
+    Claim,
+    LoginConfig,
+    VerifiedClaims,
+)
 from workers.shared.oidc import ALGORITHMS
 
 LENGTH_MAX = 32_768

@@ -18,10 +18,10 @@ from broker.common.errors import CSRRejectedError, ForbiddenError, NotFoundError
 from broker.common.runtime.paths import Paths
 from broker.common.runtime.version import get_installed_version
 from broker.common.settings.sections import OutboundSettings
-from broker.wire import login as wire
-from broker.wire import ssh_formats
 from broker.wire.base import Ack, Body
 from broker.wire.node import NodeEndpoint
+from broker.wire.people import login as wire
+from broker.wire.people import ssh_formats
 from workers.acme.login import id_token
 from workers.acme.login.provider_keys import ProviderKeys
 from workers.acme.primary_client import PrimaryClient

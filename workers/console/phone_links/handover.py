@@ -12,11 +12,11 @@ from typing import get_args
 from broker.common.certfiles import certificate_formats as formats
 from broker.common.errors import ConflictError, NotFoundError, NotPrimaryError
 from broker.common.units import UnixSeconds
-from broker.wire import guests as wire
 from broker.wire.base import Ack
-from broker.wire.dashboard import DashboardGrants, ListDashboardGrants
-from broker.wire.enrollment import IssuedCertificateChain
-from broker.wire.phone_link import CreatePhoneLinkBody
+from broker.wire.certificates import guests as wire
+from broker.wire.certificates.phone_link import CreatePhoneLinkBody
+from broker.wire.hosts.enrollment import IssuedCertificateChain
+from broker.wire.people.dashboard import DashboardGrants, ListDashboardGrants
 from workers.shared.httpserver.routes import BrokerRequester, Caller, validate_request
 
 

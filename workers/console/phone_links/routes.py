@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from broker.wire.phone_link import LINKS_PATH, CreatePhoneLinkBody, PhoneLink
+from broker.wire.certificates.phone_link import LINKS_PATH, CreatePhoneLinkBody, PhoneLink
 from workers.shared.httpserver.routes import (
     BrokerRequester,
     HTTPRequest,

@@ -20,8 +20,13 @@ from broker.common.settings import advertised_addresses
 from broker.common.settings.sections import Settings
 from broker.common.units import UnixSeconds
 from broker.wire.base import Ack
-from broker.wire.enrollment import CACertificatesAndCRLsReply, GetCACertificatesAndCRLs
-from broker.wire.phone_link import LINK_TTL_S, CreatePhoneLinkBody, LinkedRoot, PhoneLink
+from broker.wire.certificates.phone_link import (
+    LINK_TTL_S,
+    CreatePhoneLinkBody,
+    LinkedRoot,
+    PhoneLink,
+)
+from broker.wire.hosts.enrollment import CACertificatesAndCRLsReply, GetCACertificatesAndCRLs
 from workers.console.listen import start_http_server_on_port
 from workers.console.phone_links.handover import Handover
 from workers.shared.httpserver.connection import make_response_with_default_headers

@@ -1,6 +1,6 @@
 """The alerts page: this node's notification targets, and what it has sent to them."""
 
-from broker.wire.notifications import ListNotifications, NotificationsView
+from broker.wire.monitoring.notifications import ListNotifications, NotificationsView
 from workers.console.site.page_spec import Content, DashboardPageSpec
 from workers.shared.httpserver.routes import BrokerRequester, HTTPRequest
 

@@ -1,6 +1,6 @@
 """The approvals page: pending join requests and past decisions."""
 
-from broker.wire.approval import WITHIN_POLICY_NOTE, ApprovalListView, ListApprovals
+from broker.wire.hosts.approval import WITHIN_POLICY_NOTE, ApprovalListView, ListApprovals
 from workers.console.site.page_spec import Content, DashboardPageSpec
 from workers.shared.httpserver.routes import BrokerRequester, HTTPRequest
 

@@ -7,8 +7,8 @@ import msgspec
 from broker.common.clock import wall_clock_s
 from broker.common.display.audit_export import encode_export_line
 from broker.common.units import UnixSeconds
-from broker.wire import audit
-from broker.wire.audit import VERIFY_TIMEOUT_MS
+from broker.wire.cluster import audit
+from broker.wire.cluster.audit import VERIFY_TIMEOUT_MS
 from broker.wire.node import GetStatus, StatusView
 from workers.console.site.mesh import MEMBERS_SHOWN, build_event_feed_entries
 from workers.console.site.page_spec import Content, DashboardPageSpec, NonJSONReplyPlaceholder

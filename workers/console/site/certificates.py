@@ -7,16 +7,15 @@ from urllib.parse import quote
 from msgspec.structs import replace
 
 from broker.common.display import vocabulary
-from broker.wire import roster as wire
-from broker.wire.authority import CAInfoView, GetCAInfo
-from broker.wire.deployments import ListDeployments
-from broker.wire.guests import (
+from broker.wire.authority.ca import CAInfoView, GetCAInfo
+from broker.wire.certificates.deployments import ListDeployments
+from broker.wire.certificates.guests import (
     GetGuestCertificateChain,
     GuestCertificateChain,
     GuestsView,
     ListGuests,
 )
-from broker.wire.inventory import (
+from broker.wire.certificates.inventory import (
     CertificateListEntry,
     CertificateRevocation,
     CertificateStateFilter,
@@ -24,6 +23,7 @@ from broker.wire.inventory import (
     ListCertificates,
     RevokeCertificate,
 )
+from broker.wire.hosts import roster as wire
 from broker.wire.node import GetStatus, StatusView
 from workers.console.site import timeline
 from workers.console.site.deployments import fetch_services

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from broker.common.display import health, hints
-from broker.wire.deployments import Deployment
-from broker.wire.problems import Action, HealthProblem
+from broker.wire.certificates.deployments import Deployment
+from broker.wire.monitoring.problems import Action, HealthProblem
 from workers.console.site.jinja_filters import truncate_text
 
 _SYSTEM_UID_MAX = 999

@@ -6,8 +6,8 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from broker.common.display.services import list_rows
-from broker.wire.deployments import Deployment, DeploymentsView, ListDeployments
-from broker.wire.guests import ListGuests, get_service_name
+from broker.wire.certificates.deployments import Deployment, DeploymentsView, ListDeployments
+from broker.wire.certificates.guests import ListGuests, get_service_name
 from broker.wire.node import GetStatus, StatusView
 from workers.console.deployments import DEPLOYMENTS_QUERY, build_list_deployments_request
 from workers.console.site.guests import fetch_guests

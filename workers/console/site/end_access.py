@@ -7,8 +7,8 @@ from msgspec.structs import replace
 from broker.common.display.revocation_report import iter_plan_warnings
 from broker.common.errors import NotFoundError
 from broker.wire.base import Body
-from broker.wire.end_access import EndAccess, EndAccessAnswer
 from broker.wire.ids import Text
+from broker.wire.people.end_access import EndAccess, EndAccessAnswer
 from workers.console.site.page_spec import Content, DashboardPageSpec
 from workers.console.site.people import NOUNS
 from workers.shared.httpserver.routes import (

@@ -6,13 +6,13 @@ import shlex
 from msgspec.structs import replace
 
 from broker.common.errors import ForbiddenError, MeshError
-from broker.wire import failover
-from broker.wire.acme import ACMEEndpointsView, GetACMEEndpoints
-from broker.wire.audit import AuditLogEntry, AuditView, ListAudit
-from broker.wire.backup import LIST_TIMEOUT_MS, BackupListView, ListBackups
 from broker.wire.base import Ack, Body, RedactedRepr
+from broker.wire.certificates.acme import ACMEEndpointsView, GetACMEEndpoints
+from broker.wire.cluster import failover
+from broker.wire.cluster.audit import AuditLogEntry, AuditView, ListAudit
+from broker.wire.cluster.backup import LIST_TIMEOUT_MS, BackupListView, ListBackups
+from broker.wire.hosts.roster import ListMembers, MembersView
 from broker.wire.ids import Host, Text
-from broker.wire.roster import ListMembers, MembersView
 from workers.console.dashboard_auth import SessionCaller
 from workers.console.site.page_spec import Content, DashboardPageSpec
 from workers.shared.httpserver.routes import BrokerRequester, HTTPRequest

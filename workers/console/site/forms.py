@@ -10,18 +10,22 @@ from msgspec.structs import replace
 
 from broker.common.errors import MalformedMessageError
 from broker.wire.api import get_endpoint
-from broker.wire.approval import DecideApproval
 from broker.wire.base import Body
+from broker.wire.certificates.guests import RevokeGuest
+from broker.wire.certificates.inventory import CertificateRevocation, HolderKind, RevokeCertificate
+from broker.wire.cluster.failover import CloseMergeConflictReview
 from broker.wire.console_api import RunHookTestBody
-from broker.wire.enrollment import RevokeInvite, RevokeInviteWithMembers, SetTOTPEnrollmentOpen
-from broker.wire.failover import CloseMergeConflictReview
-from broker.wire.guests import RevokeGuest
-from broker.wire.inventory import CertificateRevocation, HolderKind, RevokeCertificate
-from broker.wire.login import BlockPerson, UnblockPerson
-from broker.wire.notifications import SendTestNotification
-from broker.wire.renewal import ForceRenewal
-from broker.wire.roster import RequestMemberRenewal, RevokeMember
-from broker.wire.watchdog import RestartProcess
+from broker.wire.hosts.approval import DecideApproval
+from broker.wire.hosts.enrollment import (
+    RevokeInvite,
+    RevokeInviteWithMembers,
+    SetTOTPEnrollmentOpen,
+)
+from broker.wire.hosts.renewal import ForceRenewal
+from broker.wire.hosts.roster import RequestMemberRenewal, RevokeMember
+from broker.wire.monitoring.notifications import SendTestNotification
+from broker.wire.people.login import BlockPerson, UnblockPerson
+from broker.wire.processes.watchdog import RestartProcess
 from workers.console.endpoints import build_route
 from workers.console.site.render import make_redirect_response
 from workers.shared.httpserver.routes import DecodeBody, HTTPRequest, HTTPResponse, Route

@@ -4,9 +4,8 @@ from urllib.parse import quote
 
 from msgspec.structs import replace
 
-from broker.wire.access import AccessKind
-from broker.wire.deployments import DeploymentsView, ListDeployments
-from broker.wire.guests import (
+from broker.wire.certificates.deployments import DeploymentsView, ListDeployments
+from broker.wire.certificates.guests import (
     PROBE_PROBLEMS,
     GetGuest,
     GuestListEntry,
@@ -15,6 +14,7 @@ from broker.wire.guests import (
     ListGuests,
     get_service_name,
 )
+from broker.wire.people.access import AccessKind
 from workers.console.phone_links.handover import has_dashboard_grant
 from workers.console.site.owners import OwnerForm, find_owner, get_entered_owner, set_owner
 from workers.console.site.page_spec import Content, DashboardPageSpec

@@ -17,7 +17,7 @@ from broker.common.display.rejoin_hint import describe_rejection
 from broker.common.display.standby_text import get_state_word, list_standbys, list_unready_standbys
 from broker.common.display.vocabulary import Tone
 from broker.common.duration import format_age
-from broker.wire.audit import AuditLogEntry
+from broker.wire.cluster.audit import AuditLogEntry
 from broker.wire.node import StatusView
 from workers.console.site.jinja_filters import format_day_and_month, plural
 

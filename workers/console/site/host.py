@@ -6,11 +6,11 @@ from msgspec.structs import replace
 
 from broker.common.display.reporters import describe_known_secrets
 from broker.common.errors import MalformedMessageError
-from broker.wire import roster as wire
-from broker.wire.access import AccessKind
 from broker.wire.base import Body
-from broker.wire.deployments import DeploymentsView, ListDeployments
+from broker.wire.certificates.deployments import DeploymentsView, ListDeployments
+from broker.wire.hosts import roster as wire
 from broker.wire.ids import Text
+from broker.wire.people.access import AccessKind
 from workers.console.site.owners import OwnerForm, find_owner, get_entered_owner, set_owner
 from workers.console.site.page_spec import Content, DashboardPageSpec
 from workers.console.site.render import make_redirect_response

@@ -3,8 +3,8 @@
 from collections import Counter
 
 from broker.common.display import vocabulary
+from broker.wire.hosts.roster import ListMembers, MembersView
 from broker.wire.node import GetStatus, MemberListEntry, StatusView
-from broker.wire.roster import ListMembers, MembersView
 from workers.console.site.page_spec import SEARCH, Content, DashboardPageSpec, matches_search
 from workers.shared.httpserver.routes import (
     BrokerRequester,

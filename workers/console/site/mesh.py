@@ -11,16 +11,16 @@ from broker.common.display.health import collect_health_problems
 from broker.common.display.vocabulary import Tone
 from broker.common.runtime.log_events import ERROR_EVENTS, WARNING_EVENTS
 from broker.common.units import DAY_S, UnixSeconds
-from broker.wire.approval import (
+from broker.wire.base import Ack
+from broker.wire.certificates.deployments import ListDeployments
+from broker.wire.cluster.audit import AuditLogEntry, AuditView, ListAudit
+from broker.wire.hosts.approval import (
     WITHIN_POLICY_NOTE,
     ApprovalListView,
     JoinApprovalRequest,
     ListApprovals,
 )
-from broker.wire.audit import AuditLogEntry, AuditView, ListAudit
-from broker.wire.base import Ack
-from broker.wire.checklist import ChecklistView, DismissChecklist, GetChecklist
-from broker.wire.deployments import ListDeployments
+from broker.wire.monitoring.checklist import ChecklistView, DismissChecklist, GetChecklist
 from broker.wire.node import GetStatus, MemberListEntry, StatusView
 from workers.console.dashboard_auth import SessionCaller, has_scope
 from workers.console.site import upcoming

@@ -1,8 +1,15 @@
 """Show and set the owner on the page of a device or host."""
 
 from broker.common.errors import MeshError
-from broker.wire.access import AccessKind, ListOwners, OwnerChange, OwnersView, Person, SetOwner
 from broker.wire.base import Body
+from broker.wire.people.access import (
+    AccessKind,
+    ListOwners,
+    OwnerChange,
+    OwnersView,
+    Person,
+    SetOwner,
+)
 from workers.shared.httpserver.routes import BrokerRequester, HTTPRequest, validate_request
 
 

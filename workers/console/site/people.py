@@ -7,8 +7,8 @@ from urllib.parse import quote, urlencode
 
 from msgspec.structs import replace
 
-from broker.wire import access as wire
-from broker.wire.enforcement import AccessView, ListAccess
+from broker.wire.people import access as wire
+from broker.wire.revocation.enforcement import AccessView, ListAccess
 from workers.console.site.page_spec import SEARCH, Content, DashboardPageSpec, matches_search
 from workers.console.site.render import make_redirect_response
 from workers.console.site.upcoming import SOON_S

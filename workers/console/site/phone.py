@@ -6,11 +6,11 @@ import unicodedata
 from msgspec.structs import replace
 
 from broker.common.errors import MalformedMessageError
-from broker.wire.access import AccessKind, ListOwners, OwnersView, Person
 from broker.wire.base import Body
+from broker.wire.certificates.phone_link import CreatePhoneLinkBody
 from broker.wire.hostname import is_dns_name
 from broker.wire.ids import Text
-from broker.wire.phone_link import CreatePhoneLinkBody
+from broker.wire.people.access import AccessKind, ListOwners, OwnersView, Person
 from workers.console.phone_links.handover import find_device
 from workers.console.phone_links.routes import LoadLinks
 from workers.console.site.page_spec import Content, DashboardPageSpec, EmptyForm

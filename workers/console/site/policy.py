@@ -12,8 +12,7 @@ import msgspec
 from broker.common.display.policy_text import format_policy_items, parse_policy_patch
 from broker.common.errors import MalformedMessageError, PolicyRefusedError
 from broker.wire.api import get_endpoint
-from broker.wire.base import Body
-from broker.wire.policy import (
+from broker.wire.authority.policy import (
     SCAN_TIMEOUT_MS,
     GetPolicy,
     Policy,
@@ -21,7 +20,8 @@ from broker.wire.policy import (
     PolicyView,
     SetPolicy,
 )
-from broker.wire.profiles import PROFILES
+from broker.wire.authority.profiles import PROFILES
+from broker.wire.base import Body
 from workers.console.endpoints import build_route
 from workers.console.site.forms import adapt_api_route_for_form, parse_form_fields
 from workers.console.site.page_spec import Content, DashboardPageSpec

@@ -10,7 +10,7 @@ from broker.common.display import vocabulary
 from broker.common.errors import NotFoundError
 from broker.common.runtime.paths import Paths
 from broker.common.units import UnixSeconds
-from broker.wire.metrics import GetMetrics, Metric, MetricsView
+from broker.wire.monitoring.metrics import GetMetrics, Metric, MetricsView
 from broker.wire.node import ListWorkers, WorkersView, WorkerView
 from workers.console.site.logtail import read_log_tail
 from workers.console.site.page_spec import Content, DashboardPageSpec

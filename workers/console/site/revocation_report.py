@@ -7,7 +7,7 @@ fetch that URL again, so the report follows the hosts as they catch up.
 from typing import NamedTuple
 
 from broker.common.errors import MeshError
-from broker.wire.enforcement import GetRevocationReport, Reach, RevocationReport
+from broker.wire.revocation.enforcement import GetRevocationReport, Reach, RevocationReport
 from workers.shared.httpserver.routes import BrokerRequester, HTTPRequest, validate_request
 
 VERIFIERS = {

@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from broker.common.errors import NotFoundError, NotPrimaryError
 from broker.common.units import BACKDATE_S
 from broker.wire.base import Ack
-from broker.wire.guests import GetGuest, GuestCertificate, GuestView
-from broker.wire.service_page import GetService, RequestServiceRenewal, ServiceView
+from broker.wire.certificates.guests import GetGuest, GuestCertificate, GuestView
+from broker.wire.certificates.service_page import GetService, RequestServiceRenewal, ServiceView
 from workers.console.site.page_spec import Content, DashboardPageSpec, EmptyForm
 from workers.console.site.render import make_redirect_response
 from workers.shared.httpserver.routes import (

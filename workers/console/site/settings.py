@@ -4,10 +4,10 @@ import msgspec
 from msgspec.structs import replace
 
 from broker.common.display.invite_text import describe_invite
+from broker.wire.authority.policy import SCAN_TIMEOUT_MS, GetPolicy, PolicyView
 from broker.wire.console_api import CreateInviteBody, InviteCreated
-from broker.wire.enrollment import InviteListView, ListInvites
-from broker.wire.policy import SCAN_TIMEOUT_MS, GetPolicy, PolicyView
-from broker.wire.tokens import ListTokens, TokensView
+from broker.wire.hosts.enrollment import InviteListView, ListInvites
+from broker.wire.people.tokens import ListTokens, TokensView
 from workers.console import unreplicated
 from workers.console.site.forms import decode_form
 from workers.console.site.page_spec import Content, DashboardPageSpec, NonJSONReplyPlaceholder

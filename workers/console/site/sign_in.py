@@ -1,8 +1,8 @@
 """The page that shows who can log in where."""
 
 from broker.common.display import login_text
-from broker.wire.acme import ACMEEndpointsView, GetACMEEndpoints
-from broker.wire.login import GetLogin, ListPeople, LoginView, PeopleView
+from broker.wire.certificates.acme import ACMEEndpointsView, GetACMEEndpoints
+from broker.wire.people.login import GetLogin, ListPeople, LoginView, PeopleView
 from workers.console.site.page_spec import Content, DashboardPageSpec
 from workers.shared.httpserver.routes import BrokerRequester, HTTPRequest, StrQueryParameter
 

@@ -1,7 +1,7 @@
 """The SSH page: the certificates of hosts and users, and whether each host enforces revocations."""
 
 from broker.common.display.ssh_certificates import omit_replaced_revocations
-from broker.wire.ssh import ListSSHCertificates, SSHCertificatesView
+from broker.wire.people.ssh import ListSSHCertificates, SSHCertificatesView
 from workers.console.site.page_spec import Content, DashboardPageSpec
 from workers.shared.httpserver.routes import BrokerRequester, HTTPRequest, IntQueryParameter
 

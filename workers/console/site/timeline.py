@@ -6,8 +6,8 @@ import msgspec
 
 from broker.common.duration import format_duration
 from broker.common.units import UnixSeconds
-from broker.wire.guests import GuestListEntry
-from broker.wire.inventory import CertificateListEntry
+from broker.wire.certificates.guests import GuestListEntry
+from broker.wire.certificates.inventory import CertificateListEntry
 from broker.wire.node import MemberListEntry
 
 MINUTE_S = 60

@@ -11,7 +11,7 @@ from broker.common.host.trust_page import get_trust_page_url
 from broker.common.runtime.paths import Paths
 from broker.common.settings.loading import load_settings
 from broker.common.settings.sections import Settings
-from broker.wire.enrollment import CACertificatesAndCRLsReply, GetCACertificatesAndCRLs
+from broker.wire.hosts.enrollment import CACertificatesAndCRLsReply, GetCACertificatesAndCRLs
 from broker.wire.node import GetNode, NodeView
 from workers.console.site.page_spec import Content, DashboardPageSpec, NonJSONReplyPlaceholder
 from workers.shared.httpserver.routes import BrokerRequester, HTTPRequest, HTTPResponse, Route

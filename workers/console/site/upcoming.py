@@ -6,8 +6,12 @@ from urllib.parse import quote
 import msgspec
 
 from broker.common.units import UnixSeconds
-from broker.wire.authority import CAInfoView, GetCAInfo
-from broker.wire.inventory import CertificateListEntry, CertificatesView, ListCertificates
+from broker.wire.authority.ca import CAInfoView, GetCAInfo
+from broker.wire.certificates.inventory import (
+    CertificateListEntry,
+    CertificatesView,
+    ListCertificates,
+)
 from workers.console.site.certificates import PAGE_SIZE, search_certificates
 from workers.shared.httpserver.routes import BrokerRequester
 

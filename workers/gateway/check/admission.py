@@ -16,7 +16,7 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from broker.common.certfiles.x509_fields import PARSE_ERRORS, load_third_party_certificate
-from broker.wire.revocation_checks import MEMBER_PREFIX, NO_HOLDERS, RevokedHolders
+from broker.wire.revocation.checks import MEMBER_PREFIX, NO_HOLDERS, RevokedHolders
 from workers.shared.certificates import revoked
 
 Verdict = Literal["invalid", "expired", "revoked", "not-permitted", "no-crl"]

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from broker.common.clock import wall_clock_s
 from broker.common.errors import MeshError
 from broker.common.settings.sections import Settings
-from broker.wire.revocation_checks import VERDICT_HEADER, CheckState, GetCheckState
+from broker.wire.revocation.checks import VERDICT_HEADER, CheckState, GetCheckState
 from workers.gateway.check import admission
 from workers.gateway.trust_page.ocsp_routes import build_ocsp_routes
 from workers.shared.httpserver.connection import Connection, make_response_with_default_headers

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from broker.common.certfiles.x509_fields import PARSE_ERRORS
 from broker.common.errors import MeshError
 from broker.common.settings.advertised_addresses import join_host_port
-from broker.wire.ocsp import GetOCSPResponse, OCSPReply
+from broker.wire.revocation.ocsp import GetOCSPResponse, OCSPReply
 from workers.gateway.trust_page.ocsp_hold import REASON_HEADER
 from workers.shared.httpserver.routes import BrokerRequester, HTTPResponse
 

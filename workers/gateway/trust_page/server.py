@@ -14,9 +14,9 @@ from broker.common.display import login_text
 from broker.common.errors import MeshError, NotFoundError, UnavailableError
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
-from broker.wire.acme import ACMEEndpointsView, GetACMEEndpoints
 from broker.wire.base import Ack
-from broker.wire.login import GetLogin, LoginView
+from broker.wire.certificates.acme import ACMEEndpointsView, GetACMEEndpoints
+from broker.wire.people.login import GetLogin, LoginView
 from workers.gateway.request_rules import NOT_MODIFIED
 from workers.gateway.trust_page.ocsp_routes import build_ocsp_routes
 from workers.shared.httpserver.dispatch import IdentifyCaller, RequestDispatcher

@@ -2,7 +2,7 @@
 
 from broker.common.clock import wall_clock_s
 from broker.common.units import UnixSeconds
-from broker.wire.renewal import ReportOwnCertificate
+from broker.wire.hosts.renewal import ReportOwnCertificate
 from workers.renewal.deployment.records import DeploymentHealth
 from workers.shared.certificates.store import CertificateStore
 from workers.shared.certificates.versions import LiveCertificate

@@ -5,8 +5,8 @@ from typing import Literal
 
 import msgspec
 
+from broker.wire.certificates.deployments import DeploymentStep
 from broker.wire.console_api import HookRun
-from broker.wire.deployments import DeploymentStep
 from broker.wire.ids import Count, Hex, ServedState, Text, UnixSeconds
 from workers.renewal.outcomes import HookEvent, ProbeResult
 

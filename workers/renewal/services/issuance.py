@@ -11,14 +11,14 @@ from broker.common.certfiles.x509_fields import compute_sha256_fingerprint
 from broker.common.clock import wall_clock_s
 from broker.common.deploy.service import SavedService, ServiceDescription, ServiceStatus
 from broker.common.units import compute_due_time
-from broker.wire.enrollment import IssuedCertificateChain
-from broker.wire.guests import RenewServiceBody
+from broker.wire.certificates.guests import RenewServiceBody
+from broker.wire.hosts.enrollment import IssuedCertificateChain
 from workers.renewal import outcomes
 from workers.renewal.certificate_deployer import CertificateDeployer
 from workers.renewal.deployment import machine
 from workers.renewal.reusable_certificate import CertificateDeploymentRequirements
 from workers.renewal.services.context import NodeContext
-from workers.renewal.services.supplier import IssueCertificate, Request, Supplier
+from workers.renewal.services.supplier import CertificateSupplier, IssueCertificate, Request
 from workers.shared.certificates.crl_lookup import CRL_FILE, is_serial_revoked
 from workers.shared.certificates.versions import LiveCertificate
 from workers.shared.push_renewal.report import format_error_with_hint
@@ -45,7 +45,7 @@ class _State(Enum):
     """It is good, but its deployment has failed or `cert add` asks for another."""
 
 
-class Issuance(Supplier):
+class Issuance(CertificateSupplier):
     """Requests one service's certificates, and remembers the CA's answer about its names."""
 
     def __init__(

@@ -26,7 +26,7 @@ from broker.common.runtime.main import has_once_flag
 from broker.common.runtime.metrics import MetricsRecorder
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
-from broker.wire.deployments import (
+from broker.wire.certificates.deployments import (
     DEPLOYMENTS_MAX,
     PROBLEM_STATES,
     DeploymentReport,

@@ -20,7 +20,7 @@ from broker.common.deploy.service import (
 )
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
-from broker.wire.deployments import (
+from broker.wire.certificates.deployments import (
     DeploymentReport,
     DeploymentState,
 )

@@ -21,7 +21,7 @@ from broker.common.runtime.files import ensure_private_directory, replace_file_w
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
 from broker.common.text import TEXT_LENGTH_MAX, replace_unprintable
-from broker.wire.deployments import (
+from broker.wire.certificates.deployments import (
     SOURCE_NAMES_MAX,
     STORED_MAX,
     SUCCESSOR_LENGTH_MAX,

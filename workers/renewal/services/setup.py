@@ -20,8 +20,8 @@ from workers.renewal.outcomes import PREVIOUS_CHAIN, ServedCertificate
 from workers.renewal.services.context import NodeContext
 from workers.renewal.services.hooks import ServiceHooks
 from workers.renewal.services.issuance import Issuance
-from workers.renewal.services.pickup import Pickup
-from workers.renewal.services.supplier import Supplier
+from workers.renewal.services.source_supplier import SourceSupplier
+from workers.renewal.services.supplier import CertificateSupplier
 from workers.shared.certificates.crl_lookup import CRL_FILE, RevokedSerials
 from workers.shared.certificates.keyless_store import KeylessStore
 from workers.shared.certificates.store import CertificateStore
@@ -34,9 +34,11 @@ def build_supplier(
     deployer: CertificateDeployer,
     hooks: ServiceHooks,
     status: ServiceStatus,
-) -> Supplier:
+) -> CertificateSupplier:
     if source := saved.config.source:
-        return Pickup(source, saved.request, deployer, hooks, status, node.settings.health.grace.s)
+        return SourceSupplier(
+            source, saved.request, deployer, hooks, status, node.settings.health.grace.s
+        )
     return Issuance(node, saved, deployer, status)
 
 

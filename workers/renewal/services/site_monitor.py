@@ -18,7 +18,7 @@ from broker.common.settings.probe_target import LOCAL_HOST, parse_tls_probe_targ
 from broker.common.settings.sections import Settings
 from broker.common.settings.validation import is_loopback
 from broker.wire.base import Ack
-from broker.wire.revocation_checks import SITES_MAX, ReportSites
+from broker.wire.revocation.checks import SITES_MAX, ReportSites
 from workers.renewal.services import site_verdict
 from workers.renewal.services.site_scheduler import SiteScheduler
 from workers.shared.loop import WorkerContext

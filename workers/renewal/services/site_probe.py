@@ -19,9 +19,9 @@ from broker.common.host import tls_probe, tls_session
 from broker.common.runtime.paths import Paths
 from broker.common.settings.probe_target import parse_tls_probe_target
 from broker.wire.hostname import is_ip_address
+from broker.wire.hosts.renewal import CRLTestCertificatesReply
 from broker.wire.mesh_api import CRLTestCertificatesBody
 from broker.wire.node import NodeEndpoint
-from broker.wire.renewal import CRLTestCertificatesReply
 from workers.renewal import client_paths
 from workers.renewal.services import site_verdict
 from workers.renewal.services.site_verdict import Client, Observation, Response, SiteTestPlan

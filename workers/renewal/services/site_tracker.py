@@ -9,7 +9,7 @@ from broker.common.deploy.service import ServiceDescription
 from broker.common.deploy.sites import Site, read_sites
 from broker.common.host.service_files import SERVICES_DIR
 from broker.common.settings.probe_target import list_client_paths, parse_tls_probe_target
-from broker.wire.deployments import SITES_MAX, SiteReport
+from broker.wire.certificates.deployments import SITES_MAX, SiteReport
 from workers.renewal.services import site_migration, site_verdict
 from workers.renewal.services.context import NodeContext
 from workers.renewal.services.hooks import ServiceHooks

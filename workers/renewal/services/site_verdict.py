@@ -11,7 +11,7 @@ from typing import Literal, NamedTuple
 from msgspec.structs import replace
 
 from broker.common.deploy.sites import FAILURES, Result, Site
-from broker.wire.revocation_checks import VERDICT_HEADER
+from broker.wire.revocation.checks import VERDICT_HEADER
 
 REFUSED = "refused"
 SILENT = "silent"

@@ -10,10 +10,10 @@ from broker.common.deploy import source_faults
 from broker.common.deploy.messages import Source
 from broker.common.display.formatting import format_rfc3339
 from broker.common.units import DAY_S
-from broker.wire.deployments import SourceFault
+from broker.wire.certificates.deployments import SourceFault
 
 
-class Terms(NamedTuple):
+class CertificateTerms(NamedTuple):
     """When a certificate is valid, and which of the service's names it covers."""
 
     not_before: int
@@ -22,7 +22,7 @@ class Terms(NamedTuple):
 
 
 def find_objection(
-    label: str, source: Source, offered: Terms, deployed: Terms, now: int
+    label: str, source: Source, offered: CertificateTerms, deployed: CertificateTerms, now: int
 ) -> SourceFault | None:
     """Return why `offered` is worse than `deployed`. A shorter lifetime alone is no objection."""
     if offered.not_before < deployed.not_before and offered.not_after < deployed.not_after:

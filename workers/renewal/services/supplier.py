@@ -5,8 +5,8 @@ from collections.abc import Callable
 from enum import Enum, auto
 
 from broker.common import errors
-from broker.wire.enrollment import IssuedCertificateChain
-from broker.wire.guests import RenewServiceBody
+from broker.wire.certificates.guests import RenewServiceBody
+from broker.wire.hosts.enrollment import IssuedCertificateChain
 from workers.renewal.services.reports import Fault
 from workers.shared.certificates.versions import LiveCertificate
 
@@ -22,8 +22,8 @@ class Request(Enum):
     RENEW = auto()
 
 
-class Supplier(ABC):
-    """The CA (`Issuance`), or another program's files (`Pickup`).
+class CertificateSupplier(ABC):
+    """The CA (`Issuance`), or another program's files (`SourceSupplier`).
 
     `ServiceStatus` describes the attributes. Only the CA has anything to say about names.
     """

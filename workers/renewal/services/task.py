@@ -10,7 +10,7 @@ from broker.common.certfiles.x509_fields import PARSE_ERRORS
 from broker.common.clock import boottime_ms
 from broker.common.settings.sections import RenewalSettings
 from broker.common.units import compute_backoff_ms
-from broker.wire.deployments import (
+from broker.wire.certificates.deployments import (
     DeploymentStep,
 )
 from workers.renewal import outcomes

@@ -3,8 +3,8 @@
 from msgspec.structs import replace
 
 from broker.common.errors import MalformedMessageError
-from broker.wire import enrollment
 from broker.wire.codec import decode_untagged_struct
+from broker.wire.hosts import enrollment
 
 
 class CRLAssembler:

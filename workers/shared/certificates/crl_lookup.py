@@ -8,7 +8,7 @@ from cryptography import x509
 
 from broker.common.certfiles.x509_fields import PARSE_ERRORS
 from broker.common.clock import wall_clock_s
-from broker.wire.revocation_checks import HOLDERS_FILE, NO_HOLDERS, RevokedHolders
+from broker.wire.revocation.checks import HOLDERS_FILE, NO_HOLDERS, RevokedHolders
 from workers.shared.certificates import revoked
 
 CRL_FILE = "crl.pem"

@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.x509.oid import NameOID
 
 from broker.common.certfiles.key_types import PrivateKey, generate_key
-from broker.wire.guests import KeyType
+from broker.wire.certificates.guests import KeyType
 from broker.wire.hostname import COMMON_NAME_LENGTH_MAX
 
 

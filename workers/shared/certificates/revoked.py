@@ -11,8 +11,8 @@ from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from broker.common.units import BACKDATE_S
-from broker.wire import lost_holders
-from broker.wire.revocation_checks import RevokedHolders
+from broker.wire.revocation import lost_holders
+from broker.wire.revocation.checks import RevokedHolders
 
 
 class CertificateIdentity(NamedTuple):

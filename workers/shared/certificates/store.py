@@ -40,7 +40,7 @@ from broker.common.runtime.files import (
     write_atomic,
 )
 from broker.common.units import UnixSeconds
-from broker.wire.guests import KeyType
+from broker.wire.certificates.guests import KeyType
 from broker.wire.hostname import consists_of_dns_labels
 from workers.shared.certificates import leaf_validation, versions
 from workers.shared.certificates.files import build_certificate_pem_files

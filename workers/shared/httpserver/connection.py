@@ -22,7 +22,7 @@ from workers.shared.httpserver.problem import (
 )
 
 if TYPE_CHECKING:
-    from broker.wire.roster import AuthenticatedPeer
+    from broker.wire.hosts.roster import AuthenticatedPeer
 
 BAD_REQUEST = 400
 HEADERS_TOO_LARGE = 431

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from broker.common import errors
 from broker.wire.base import RedactedRepr, Reply
 from broker.wire.node import GetNode, NodeEndpoint, NodeView
-from broker.wire.operator_names import OPERATOR_HEADER
+from broker.wire.people.operator_names import OPERATOR_HEADER
 from workers.shared.httpserver import dry_run, routes
 from workers.shared.httpserver.connection import (
     Connection,

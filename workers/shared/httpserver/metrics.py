@@ -11,7 +11,7 @@ from aiohttp import web
 from broker.common.clock import boottime_ms
 from broker.common.errors import ErrorCode
 from broker.common.runtime.metrics import OTHER, MetricsRecorder
-from broker.wire.metrics import Metric
+from broker.wire.monitoring.metrics import Metric
 
 Serve = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
 

@@ -14,7 +14,7 @@ import msgspec
 
 from broker.wire.base import Body
 from broker.wire.mesh_api import ProblemDocument
-from broker.wire.operator_names import NAME_LENGTH_MAX, OPERATOR_HEADER
+from broker.wire.people.operator_names import NAME_LENGTH_MAX, OPERATOR_HEADER
 from workers.shared.httpserver.idempotency import IDEMPOTENCY_HEADER, KEY_LENGTH_MAX
 from workers.shared.httpserver.problem import PROBLEM_TYPE
 from workers.shared.httpserver.routes import (

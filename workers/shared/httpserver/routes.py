@@ -16,11 +16,11 @@ from msgspec.structs import replace
 from broker.common.errors import ErrorCode, ForbiddenError, MalformedMessageError, NotFoundError
 from broker.common.runtime.metrics import MetricsRecorder
 from broker.wire.base import Body, Message, Reply, Request
+from broker.wire.hosts.roster import AuthenticatedPeer
 from broker.wire.ids import Scope
 from broker.wire.mesh_api import REPLY_JSON
-from broker.wire.operator_names import format_operator
+from broker.wire.people.operator_names import format_operator
 from broker.wire.reasons import Reason
-from broker.wire.roster import AuthenticatedPeer
 from workers.shared.httpserver.problem import HTTPError, get_http_status_for_error_code
 
 JSON_TYPE = "application/json"

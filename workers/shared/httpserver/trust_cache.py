@@ -2,7 +2,11 @@
 
 from msgspec.structs import replace
 
-from broker.wire.enrollment import CACertificatesAndCRLsReply, CRLChunk, GetCACertificatesAndCRLs
+from broker.wire.hosts.enrollment import (
+    CACertificatesAndCRLsReply,
+    CRLChunk,
+    GetCACertificatesAndCRLs,
+)
 from workers.shared.certificates.crl_assembly import CRLAssembler
 from workers.shared.httpserver.routes import BrokerRequester
 

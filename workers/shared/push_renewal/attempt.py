@@ -18,11 +18,11 @@ import msgspec
 from broker.common.errors import DeadlineError, LeaseLostError, MeshError
 from broker.common.units import Millis
 from broker.wire.base import Body, Reply
-from broker.wire.enrollment import IssuedCertificateChain
+from broker.wire.cluster.signed_statements import CSROwnershipProof
+from broker.wire.hosts.enrollment import IssuedCertificateChain
+from broker.wire.hosts.renewal import CertificateInstallReply, RekeyCSRReply
 from broker.wire.mesh_api import InstallCertificateBody, RekeyCSRRequestBody
-from broker.wire.renewal import CertificateInstallReply, RekeyCSRReply
-from broker.wire.signed_statements import CSROwnershipProof
-from broker.wire.work import InstallResult, RenewMember, WorkFailed
+from broker.wire.processes.work import InstallResult, RenewMember, WorkFailed
 from workers.shared.push_renewal.report import format_error_with_hint
 
 Step = Literal["csr", "sign", "install", "tell", "over"]

@@ -5,7 +5,7 @@ import msgspec
 from broker.common.errors import MeshError
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
-from broker.wire.work import InstallResult, WorkFailed, WorkResult
+from broker.wire.processes.work import InstallResult, WorkFailed, WorkResult
 
 DETAIL_LENGTH_MAX = 1024
 """The maximum length of a wire `Text` field."""

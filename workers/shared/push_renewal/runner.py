@@ -16,9 +16,9 @@ from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
 from broker.common.settings.sections import RenewalSettings
 from broker.common.units import Millis
-from broker.wire import renewal
-from broker.wire import work as wire
 from broker.wire.base import Ack, Reply, Request
+from broker.wire.hosts import renewal
+from broker.wire.processes import work as wire
 from workers.shared.peers.parallel_calls import PeerSessionProtocol
 from workers.shared.peers.threaded_calls import GRACE_MS, SHUTDOWN_WAIT_MS, ThreadedCalls, Waiter
 from workers.shared.push_renewal.attempt import EXTEND_EVERY_MS, RETRY_DELAY_MS, RenewalAttempt

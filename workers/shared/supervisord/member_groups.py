@@ -10,7 +10,7 @@ from supervisor.medusa.asyncore_25 import ExitNow
 from supervisor.supervisord import Supervisor
 
 from broker.common.runtime.paths import Paths
-from broker.wire.watchdog import KEY_HOLDER_GROUPS
+from broker.wire.processes.watchdog import KEY_HOLDER_GROUPS
 
 
 def list_unneeded(paths: Paths) -> tuple[str, ...]:

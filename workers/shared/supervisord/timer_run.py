@@ -34,13 +34,13 @@ from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
 from broker.common.text import TEXT_LENGTH_MAX
 from broker.common.units import BACKDATE_S
-from broker.wire import timer
 from broker.wire.base import Request
+from broker.wire.cluster.signed_statements import SignedStatementGossip
+from broker.wire.hosts.roster import GetHeartbeatPlan, HeartbeatPlan
 from broker.wire.ids import Service
+from broker.wire.monitoring.problems import Problem, ProblemCode
 from broker.wire.node import GetStatus, StatusView
-from broker.wire.problems import Problem, ProblemCode
-from broker.wire.roster import GetHeartbeatPlan, HeartbeatPlan
-from broker.wire.signed_statements import SignedStatementGossip
+from broker.wire.processes import timer
 from workers.shared.supervisord.child import run_in_process
 
 BROKER = "broker"

@@ -23,7 +23,7 @@ from broker.common.host.trust_page import get_trust_page_url
 from broker.common.runtime.paths import Paths
 from broker.common.settings import advertised_addresses
 from broker.common.settings.sections import Settings
-from broker.wire.enrollment import CACertificatesAndCRLsReply
+from broker.wire.hosts.enrollment import CACertificatesAndCRLsReply
 from workers.shared.certificates.root import load_trusted_roots
 from workers.shared.httpserver.routes import HTTPResponse
 from workers.shared.membership import load_membership

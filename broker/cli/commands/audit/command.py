@@ -12,13 +12,13 @@ from broker.cli.options import CommandGroup, pass_session
 from broker.cli.terminal.json_output import to_json_value
 from broker.common.display.formatting import format_count, format_rfc3339
 from broker.common.runtime.exit_codes import Exit
-from broker.wire.audit import (
+from broker.wire.cluster.audit import (
     EMPTY_BYTES_TEXT,
     AuditLogEntry,
     AuditView,
     VerifyAudit,
 )
-from broker.wire.hash_chain import verify_audit_export
+from broker.wire.journal.hash_chain import verify_audit_export
 
 TIMESTAMP_FIELDS = frozenset({"not_before", "not_after", "renew_at", "expires_at"})
 HEX_DIGITS = frozenset("0123456789abcdef")

@@ -25,7 +25,7 @@ from broker.common.display.formatting import format_rfc3339
 from broker.common.errors import MalformedMessageError, StorageError
 from broker.common.runtime.files import fsync_directory
 from broker.common.text import EncodingError, iter_numbered_decoded_lines
-from broker.wire.audit import AuditLogEntry
+from broker.wire.cluster.audit import AuditLogEntry
 
 __all__ = ["encode_export_line", "open_export_output", "read_audit_export_entries"]
 

@@ -30,7 +30,7 @@ from broker.common.display.formatting import format_count, format_rfc3339, group
 from broker.common.errors import BusyError, ConflictError, UnavailableError
 from broker.common.runtime.exit_codes import Exit
 from broker.common.settings.loading import names_database
-from broker.wire.backup import (
+from broker.wire.cluster.backup import (
     BackupListView,
     BackupView,
     ListBackups,
@@ -38,8 +38,8 @@ from broker.wire.backup import (
     RestoreResult,
     TakeBackup,
 )
-from broker.wire.problems import ProblemCode
-from broker.wire.replacement import format_step
+from broker.wire.hosts.replacement import format_step
+from broker.wire.monitoring.problems import ProblemCode
 
 CREATE_TIMEOUT_MS = 600_000
 BUSY_WAIT_MS = 120_000

@@ -8,7 +8,12 @@ from broker.cli.terminal.json_output import to_json_value
 from broker.common.clock import wall_clock_s
 from broker.common.display.backup_copies import describe_state
 from broker.common.duration import format_age
-from broker.wire.backup_copies import KEEPERS_MAX, BackupCopies, GetBackupCopies, SetBackupCopies
+from broker.wire.cluster.backup_copies import (
+    KEEPERS_MAX,
+    BackupCopies,
+    GetBackupCopies,
+    SetBackupCopies,
+)
 
 MODES = {
     "auto": "copies are on; the primary chooses up to two hosts to keep them",

@@ -14,7 +14,7 @@ from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.common.display import backup_copies, standby_text
 from broker.common.errors import MeshError
 from broker.common.text import abbreviate_list
-from broker.wire.backup import (
+from broker.wire.cluster.backup import (
     MID_ROLLOVER_PROBLEM,
     RestoreResult,
     describe_rollover_effect,

@@ -27,8 +27,8 @@ from broker.common.runtime.files import ensure_private_directory, write_atomic
 from broker.common.runtime.paths import Paths, resolve_node_paths
 from broker.common.settings.advertised_addresses import WILDCARD_ADDRESSES, split_host_and_port
 from broker.common.settings.loading import parse_settings
-from broker.wire.audit import AuditVerificationResult
-from broker.wire.backup import RestoreParams, RestoreResult
+from broker.wire.cluster.audit import AuditVerificationResult
+from broker.wire.cluster.backup import RestoreParams, RestoreResult
 from broker.wire.console_api import DrillCheckResult
 
 BACKUP_GLOB = "*.cmbackup"

@@ -19,7 +19,7 @@ from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.prompt import ask_secret, read_secret_from_file_or_stdin, read_totp_code
 from broker.common.display.formatting import format_date, group_digits
 from broker.common.display.root_key import describe as describe_root_key
-from broker.wire.authority import (
+from broker.wire.authority.ca import (
     CAInfoView,
     GetCAInfo,
     KeySlotView,
@@ -27,9 +27,9 @@ from broker.wire.authority import (
     RenewIssuingCertificate,
     UnlockAuthority,
 )
-from broker.wire.key_slots import UnlockWithTOTP
+from broker.wire.authority.key_slots import UnlockWithTOTP
+from broker.wire.monitoring.problems import list_received
 from broker.wire.node import GetNode, NodeView
-from broker.wire.problems import list_received
 
 UNLOCK_TIMEOUT_MS = 60_000
 """Argon2id usually takes under a second, but several seconds on a small board under load."""

@@ -16,9 +16,9 @@ from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.pki_input import read_cert_key_or_csr_file
 from broker.common.display.formatting import format_date
-from broker.wire.authority import GetCAInfo, InstallCrossCertificate
-from broker.wire.cross_sign_and_migrate import CrossSignParams, CrossSignResult
-from broker.wire.problems import ProblemCode, list_received
+from broker.wire.authority.ca import GetCAInfo, InstallCrossCertificate
+from broker.wire.authority.cross_sign_and_migrate import CrossSignParams, CrossSignResult
+from broker.wire.monitoring.problems import ProblemCode, list_received
 
 
 @click.command(cls=CommandWithGlobalOptions)

@@ -16,7 +16,7 @@ from broker.cli.terminal.json_output import to_json_value
 from broker.common.errors import ConflictError, MalformedMessageError, NotPrimaryError
 from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.paths import Paths
-from broker.wire.backup import AUDIT_EXPORT_FILE, DestroyParams, DestroyResult
+from broker.wire.cluster.backup import AUDIT_EXPORT_FILE, DestroyParams, DestroyResult
 from broker.wire.json_files import decode_json
 from broker.wire.node import Membership
 

@@ -14,7 +14,7 @@ from broker.cli.user_files import expand_user_path, switch_to_user_who_can_repla
 from broker.common.certfiles.root_formats import RootFormat, encode_root_certificate
 from broker.common.errors import ConflictError, StorageError
 from broker.common.runtime.files import write_atomic
-from broker.wire.enrollment import CACertificatesAndCRLsReply
+from broker.wire.hosts.enrollment import CACertificatesAndCRLsReply
 from broker.wire.node import GetNode
 
 PUBLIC_MODE = 0o644

@@ -18,8 +18,8 @@ from broker.cli.terminal.prompt import ask_secret, read_secret_from_file_or_stdi
 from broker.common.display.formatting import format_date
 from broker.common.errors import NameNotAllowedError
 from broker.common.runtime.exit_codes import Exit
-from broker.wire.authority import CAInfoView, GetCAInfo
-from broker.wire.key_slots import (
+from broker.wire.authority.ca import CAInfoView, GetCAInfo
+from broker.wire.authority.key_slots import (
     AddKeySlot,
     KeySlotChangeReply,
     RemoveKeySlot,

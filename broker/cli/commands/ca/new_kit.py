@@ -12,11 +12,11 @@ from broker.cli.terminal.json_output import to_json_value
 from broker.cli.user_files import expand_user_path
 from broker.common.clock import wall_clock_s
 from broker.common.errors import MeshError
-from broker.wire.authority import GetCAInfo
-from broker.wire.key_slots import KeySlotChangeReply
+from broker.wire.authority.ca import GetCAInfo
+from broker.wire.authority.key_slots import KeySlotChangeReply
+from broker.wire.authority.recovery_kit import NewKitReply, ReplaceKit
+from broker.wire.monitoring.problems import ProblemCode
 from broker.wire.node import GetNode
-from broker.wire.problems import ProblemCode
-from broker.wire.recovery_kit import NewKitReply, ReplaceKit
 
 LEAK_NOTE = (
     "the old kit still opens earlier backups and copies of a key holder's disk; if it has leaked, "

@@ -8,8 +8,8 @@ from broker.cli.options import CommandGroup, pass_session
 from broker.cli.terminal.json_output import to_json_value
 from broker.common.display.policy_text import format_policy_items, parse_policy_patch
 from broker.common.runtime.exit_codes import Exit
-from broker.wire.policy import GetPolicy, PolicyView, SetPolicy
-from broker.wire.problems import list_received
+from broker.wire.authority.policy import GetPolicy, PolicyView, SetPolicy
+from broker.wire.monitoring.problems import list_received
 
 POLICY_CHECK_TIMEOUT_MS = 35_000
 """The node checks a large roster in steps. This exceeds the node's own timeout for that."""

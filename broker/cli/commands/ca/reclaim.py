@@ -9,9 +9,9 @@ from broker.cli.context import CLIContext
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.json_output import to_json_value
 from broker.common.display.formatting import format_rfc3339
-from broker.wire.problems import ProblemCode
-from broker.wire.reclaim import RECLAIM_TIMEOUT_MS, ReclaimCA, ReclaimView
-from broker.wire.replacement import format_step
+from broker.wire.cluster.reclaim import RECLAIM_TIMEOUT_MS, ReclaimCA, ReclaimView
+from broker.wire.hosts.replacement import format_step
+from broker.wire.monitoring.problems import ProblemCode
 
 
 @click.command(cls=CommandWithGlobalOptions)

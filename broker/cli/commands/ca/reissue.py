@@ -9,8 +9,8 @@ from broker.cli.node.crl_url import confirm_crl_url_works
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.json_output import to_json_value
 from broker.common.runtime.exit_codes import Exit
-from broker.wire.authority import CAInfoView, GetCAInfo, ReissueIssuingCertificate
-from broker.wire.problems import ProblemCode, list_received
+from broker.wire.authority.ca import CAInfoView, GetCAInfo, ReissueIssuingCertificate
+from broker.wire.monitoring.problems import ProblemCode, list_received
 
 TIMEOUT_MS = 60_000
 

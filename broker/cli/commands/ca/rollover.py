@@ -19,14 +19,14 @@ from broker.common.duration import Duration
 from broker.common.errors import MeshError
 from broker.common.runtime.exit_codes import Exit
 from broker.common.text import abbreviate_list
-from broker.wire.problems import ProblemCode
-from broker.wire.rollover import (
+from broker.wire.authority.rollover import (
     AbortRollover,
     FinishRollover,
     GetRollover,
     RolloverView,
     StartRollover,
 )
+from broker.wire.monitoring.problems import ProblemCode
 
 START_TIMEOUT_MS = 90_000
 """Longer than the admin API's own timeout, because key derivation is slow on small boards."""

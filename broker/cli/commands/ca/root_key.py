@@ -13,11 +13,11 @@ from broker.cli.terminal.json_output import to_json_value
 from broker.cli.user_files import copy_if_unreadable_by_node_user
 from broker.common.display import root_key as text
 from broker.common.errors import MeshError
-from broker.wire import root_key as wire
-from broker.wire.authority import GetCAInfo
+from broker.wire.authority import root_key as wire
+from broker.wire.authority.ca import GetCAInfo
+from broker.wire.authority.recovery_kit import SetRootKeyAccess
 from broker.wire.node import GetNode
 from broker.wire.reasons import Reason
-from broker.wire.recovery_kit import SetRootKeyAccess
 
 CHANGE_TIMEOUT_MS = 60_000
 """Allows for several key derivations on a slow board, plus a call to the peer for a peer slot."""

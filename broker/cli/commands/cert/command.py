@@ -34,11 +34,11 @@ from broker.common.runtime.exit_codes import Exit
 from broker.common.settings.sections import Settings
 from broker.common.text import abbreviate_list
 from broker.common.units import BACKDATE_S
+from broker.wire.authority.policy import GetPolicy
 from broker.wire.console_api import CertificateView
+from broker.wire.hosts.renewal import ForceRenewal
 from broker.wire.json_files import decode_json
 from broker.wire.node import GetNode, Membership
-from broker.wire.policy import GetPolicy
-from broker.wire.renewal import ForceRenewal
 
 CERTIFICATE_ROUTE = "/v1/certificate"
 PEM_FILE_NAMES = ("cert", "key", "chain", "fullchain", "combined")

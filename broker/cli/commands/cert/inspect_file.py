@@ -13,7 +13,7 @@ from broker.common.display.formatting import format_rfc3339, group_digits
 from broker.common.duration import format_time_left
 from broker.common.errors import MeshError
 from broker.common.runtime.exit_codes import Exit
-from broker.wire.problems import ProblemCode
+from broker.wire.monitoring.problems import ProblemCode
 
 if TYPE_CHECKING:
     from broker.common.certfiles.describe import Description

@@ -28,11 +28,11 @@ from broker.common.display.services import build_revocation_error
 from broker.common.duration import Duration, format_due_in
 from broker.common.errors import MeshError, StorageError
 from broker.common.runtime.exit_codes import Exit
-from broker.wire import inventory
-from broker.wire.facts_revocation import is_theft
-from broker.wire.guests import get_service_name
+from broker.wire.certificates import inventory
+from broker.wire.certificates.guests import get_service_name
 from broker.wire.hostname import is_dns_name
-from broker.wire.problems import ProblemCode
+from broker.wire.journal.records.revocation import is_theft
+from broker.wire.monitoring.problems import ProblemCode
 
 ROUTE = "/v1/certificates"
 SERIAL_DIGITS_MIN = 12

@@ -25,7 +25,7 @@ from broker.common.settings.loading import get_setting_types
 from broker.common.settings.notify_targets import redact_setting
 from broker.common.settings.values import InvalidChoiceError, parse_new_setting
 from broker.wire.hostname import consists_of_dns_labels
-from broker.wire.problems import ProblemCode
+from broker.wire.monitoring.problems import ProblemCode
 
 dry_run_option = click.option("--dry-run", is_flag=True, help="Validate without changing anything.")
 

@@ -9,7 +9,7 @@ from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.json_output import to_json_value
 from broker.common.errors import ConflictError
 from broker.common.settings import shared
-from broker.wire.sharing import FeatureChange
+from broker.wire.monitoring.sharing import FeatureChange
 
 FEATURE = click.Choice(tuple(shared.FEATURES))
 

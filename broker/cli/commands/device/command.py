@@ -39,7 +39,7 @@ from broker.common.display.formatting import format_rfc3339
 from broker.common.duration import Duration, format_due_in, format_duration_floor
 from broker.common.errors import ConflictError, MeshError, NotFoundError
 from broker.common.runtime.exit_codes import Exit
-from broker.wire.guests import (
+from broker.wire.certificates.guests import (
     AuthorizeServiceCertificate,
     ChangeGuestNames,
     GetGuest,
@@ -51,8 +51,8 @@ from broker.wire.guests import (
     KeyType,
     get_service_name,
 )
-from broker.wire.phone_link import CreatePhoneLinkBody
-from broker.wire.problems import Problem, ProblemCode, list_received, list_texts
+from broker.wire.certificates.phone_link import CreatePhoneLinkBody
+from broker.wire.monitoring.problems import Problem, ProblemCode, list_received, list_texts
 from broker.wire.reasons import Reason
 
 OUTPUT_FORMATS: tuple[OutputFormat, ...] = get_args(OutputFormat)

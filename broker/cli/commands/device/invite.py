@@ -23,8 +23,8 @@ from broker.common.display import acme_client_configs, wildcards
 from broker.common.display.acme_address import get_ca_address
 from broker.common.display.acme_client_configs import params
 from broker.common.errors import ConflictError
-from broker.wire.acme import CreateGuestEABCredentials
-from broker.wire.problems import ProblemCode
+from broker.wire.certificates.acme import CreateGuestEABCredentials
+from broker.wire.monitoring.problems import ProblemCode
 
 
 @click.command(cls=CommandWithGlobalOptions)

@@ -16,7 +16,7 @@ from broker.cli.terminal import qr_code
 from broker.common.display.formatting import format_rfc3339, group_digits
 from broker.common.errors import MeshError
 from broker.common.runtime.exit_codes import Exit
-from broker.wire.phone_link import LINKS_PATH, CreatePhoneLinkBody, PhoneLink
+from broker.wire.certificates.phone_link import LINKS_PATH, CreatePhoneLinkBody, PhoneLink
 
 POLL_S = 0.5
 _SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)

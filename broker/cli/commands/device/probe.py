@@ -14,7 +14,7 @@ from broker.common.display import vocabulary
 from broker.common.duration import format_age, format_due_in
 from broker.common.errors import ConflictError, DeadlineError, MeshError
 from broker.common.runtime.exit_codes import Exit
-from broker.wire.guests import (
+from broker.wire.certificates.guests import (
     PROBE_PROBLEMS,
     ChangeGuestProbes,
     CheckGuestProbes,
@@ -23,7 +23,7 @@ from broker.wire.guests import (
     GuestView,
 )
 from broker.wire.hostname import is_dns_name
-from broker.wire.problems import ProblemCode
+from broker.wire.monitoring.problems import ProblemCode
 
 CHECK_TIMEOUT_MS = 90_000
 """Enough for eight targets that time out, two at a time."""

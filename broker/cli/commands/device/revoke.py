@@ -16,12 +16,12 @@ from broker.cli.revocation import options as revoking
 from broker.cli.terminal.json_output import to_json_value
 from broker.common.duration import Duration
 from broker.common.errors import NotFoundError
-from broker.wire.guests import (
+from broker.wire.certificates.guests import (
     GetGuest,
     GuestView,
     RevokeGuest,
 )
-from broker.wire.problems import ProblemCode
+from broker.wire.monitoring.problems import ProblemCode
 
 
 @click.command(cls=CommandWithGlobalOptions)

@@ -28,14 +28,14 @@ from broker.common.errors import MeshError, NoMeshError
 from broker.common.runtime.exit_codes import Exit
 from broker.common.settings.advertised_addresses import join_host_port, split_host_and_port
 from broker.common.settings.shared import FEATURES, get_value
-from broker.wire.console_api import DrillCheckResult, DrillReport
-from broker.wire.failover import (
+from broker.wire.cluster.failover import (
     Drill,
     DrillVerdict,
     ListStandbys,
     RecordDrillResult,
     StandbyListView,
 )
+from broker.wire.console_api import DrillCheckResult, DrillReport
 from broker.wire.node import GetNode, StatusView
 
 

@@ -13,10 +13,10 @@ from broker.common.display import root_key, standby_text, survival
 from broker.common.display.formatting import format_rfc3339
 from broker.common.duration import format_age, format_duration
 from broker.common.units import UnixSeconds
+from broker.wire.cluster.failover import StandbyListEntry, StandbyListView
 from broker.wire.console_api import DrillCheckResult, DrillReport
-from broker.wire.failover import StandbyListEntry, StandbyListView
+from broker.wire.monitoring.problems import HealthProblem, ProblemCode
 from broker.wire.node import Succession, TakeoverOutlook
-from broker.wire.problems import HealthProblem, ProblemCode
 
 HINTS_BY_STATE: Mapping[str, str] = MappingProxyType(
     {

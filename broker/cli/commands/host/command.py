@@ -27,9 +27,7 @@ from broker.common.errors import MeshError
 from broker.common.runtime.exit_codes import Exit
 from broker.common.text import abbreviate_list
 from broker.wire.api import APIRequest
-from broker.wire.enforcement import Reach
-from broker.wire.problems import ProblemCode
-from broker.wire.roster import (
+from broker.wire.hosts.roster import (
     ChangeMemberSANs,
     GetMember,
     GetRevocationPropagation,
@@ -38,6 +36,8 @@ from broker.wire.roster import (
     RevocationAnswer,
     RevokeMember,
 )
+from broker.wire.monitoring.problems import ProblemCode
+from broker.wire.revocation.enforcement import Reach
 
 _format_hosts = partial(abbreviate_list, limit=10)
 DEFAULT_WAIT_MS = 4_000

@@ -5,8 +5,8 @@ from collections.abc import Iterator, Sequence
 from broker.cli.context import CLIContext
 from broker.common.errors import ForbiddenError, MeshError, NotFoundError
 from broker.wire.console_api import CreateInviteBody
-from broker.wire.replacement import ReplacementStep, format_step
-from broker.wire.roster import GetMember, MemberView
+from broker.wire.hosts.replacement import ReplacementStep, format_step
+from broker.wire.hosts.roster import GetMember, MemberView
 
 HEADINGS = {
     "key-holder": "on a key holder:",

@@ -7,8 +7,8 @@ from broker.cli.terminal.output import Screen
 from broker.common.display import vocabulary
 from broker.common.display.formatting import format_rfc3339, short_serial
 from broker.common.duration import format_age, format_due_in, format_duration, format_time_left
+from broker.wire.hosts.roster import MembersView
 from broker.wire.node import MemberListEntry
-from broker.wire.roster import MembersView
 
 HEADINGS = ("HOST", "ROLE", "STATE", "CERTIFICATE", "RENEWS IN", "IN USE", "LAST SEEN")
 PAGE_SIZE = 500

@@ -52,11 +52,11 @@ from broker.common.clock import wall_clock_s
 from broker.common.display.wordlist import generate_passphrase
 from broker.common.errors import MeshError, MeshExistsError
 from broker.common.runtime.exit_codes import Exit
-from broker.wire.authority import CreateMeshParams, CreateMeshResult, MeshOptions
+from broker.wire.authority.ca import CreateMeshParams, CreateMeshResult, MeshOptions
+from broker.wire.authority.profiles import PROFILE_ALIASES, PROFILES, ProfileDefaults
 from broker.wire.base import Body
+from broker.wire.monitoring.problems import ProblemCode
 from broker.wire.node import Membership
-from broker.wire.problems import ProblemCode
-from broker.wire.profiles import PROFILE_ALIASES, PROFILES, ProfileDefaults
 
 DEFAULT_MESH_NAME = "home"
 SUGGESTED_NODE_NAME = "ca"

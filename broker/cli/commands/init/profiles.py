@@ -12,10 +12,15 @@ from msgspec.structs import replace
 
 from broker.common.display.policy_text import format_policy_items
 from broker.common.settings.sections import GRACE_OF_PROFILE, PolicySettings
-from broker.wire.authority import MeshOptions
+from broker.wire.authority.ca import MeshOptions
+from broker.wire.authority.policy import Policy, Profile
+from broker.wire.authority.profiles import (
+    INITIAL_GRACE_S,
+    PROFILE_ALIASES,
+    PROFILES,
+    ProfileDefaults,
+)
 from broker.wire.hostname import normalize_dns_name
-from broker.wire.policy import Policy, Profile
-from broker.wire.profiles import INITIAL_GRACE_S, PROFILE_ALIASES, PROFILES, ProfileDefaults
 
 DEFAULT_PROFILE: Profile = "my-team"
 """What a script gets that chooses no profile."""

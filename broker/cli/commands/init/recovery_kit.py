@@ -8,7 +8,7 @@ from broker.cli.user_files import switch_to_user_who_can_create_file
 from broker.common.display.formatting import format_date, group_digits
 from broker.common.errors import ConflictError, StorageError
 from broker.common.runtime.files import create_and_fsync_file
-from broker.wire.authority import CreateMeshResult
+from broker.wire.authority.ca import CreateMeshResult
 
 GROUPS_PER_LINE = 7
 

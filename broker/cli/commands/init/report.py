@@ -12,8 +12,8 @@ from broker.cli.context import OPERATOR_VARIABLE, CLIContext
 from broker.cli.terminal.json_output import to_json_value
 from broker.common.display.example_domain import choose_example_domain
 from broker.common.display.formatting import group_digits
-from broker.wire.authority import CreateMeshResult
-from broker.wire.profiles import ProfileDefaults
+from broker.wire.authority.ca import CreateMeshResult
+from broker.wire.authority.profiles import ProfileDefaults
 
 Rows = Iterator[tuple[str, str]]
 

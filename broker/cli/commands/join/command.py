@@ -51,7 +51,7 @@ from broker.common.host.addresses import detect_addresses
 from broker.common.runtime.exit_codes import Exit
 from broker.common.settings.advertised_addresses import filter_ip_literals
 from broker.common.text import EncodingError, iter_numbered_decoded_lines, remove_whitespace
-from broker.wire.invite import (
+from broker.wire.hosts.invite import (
     PASTED_LENGTH_MAX,
     decode_invite,
     encode_invite,
@@ -59,8 +59,8 @@ from broker.wire.invite import (
     is_pattern,
 )
 from broker.wire.mesh_api import InviteTicket
+from broker.wire.monitoring.problems import ProblemCode
 from broker.wire.node import Membership
-from broker.wire.problems import ProblemCode
 
 ALREADY_MEMBER = "is already a member of"
 ENROLL_MODULE = "workers.enroll"

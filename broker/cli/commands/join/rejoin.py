@@ -21,8 +21,8 @@ from broker.common.deploy.sites import SITES_FILE
 from broker.common.host.service_files import SERVICES_DIR
 from broker.common.runtime.files import ensure_private_directory, write_atomic
 from broker.common.runtime.unsafe_dirs import read_file_in_untrusted_directory
-from broker.wire.deployments import DeploymentReport
-from broker.wire.problems import ProblemCode
+from broker.wire.certificates.deployments import DeploymentReport
+from broker.wire.monitoring.problems import ProblemCode
 
 UNGRANTED = "it needs a new grant, because this host has joined again"
 

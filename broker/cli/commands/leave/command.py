@@ -25,8 +25,8 @@ from broker.common.deploy.service import list_configs
 from broker.common.host.service_files import SERVICES_DIR
 from broker.common.runtime.exit_codes import Exit
 from broker.wire.json_files import decode_json
+from broker.wire.monitoring.problems import ProblemCode
 from broker.wire.node import GetNode, Membership, NodeEndpoint, NodeView
-from broker.wire.problems import ProblemCode
 
 ENROLL_MODULE = "workers.enroll"
 FORCEABLE_ERRORS = frozenset(

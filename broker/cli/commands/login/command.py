@@ -22,11 +22,11 @@ from broker.common.display import login_text, vocabulary
 from broker.common.display.formatting import format_count
 from broker.common.duration import Duration, format_age, format_duration_exact
 from broker.common.runtime.exit_codes import Exit
-from broker.wire import login as wire
-from broker.wire.acme import GetACMEEndpoints
 from broker.wire.base import Body
-from broker.wire.problems import ProblemCode, list_received
-from broker.wire.ssh import NAME_PATTERN
+from broker.wire.certificates.acme import GetACMEEndpoints
+from broker.wire.monitoring.problems import ProblemCode, list_received
+from broker.wire.people import login as wire
+from broker.wire.people.ssh import NAME_PATTERN
 
 ENABLE_EXAMPLE = "login enable --issuer URL --client-id ID --role GROUP=ROLE"
 ENABLE_TIMEOUT_MS = 30_000

@@ -30,8 +30,8 @@ from broker.common.errors import (
     UnknownKindError,
 )
 from broker.common.runtime.exit_codes import Exit
-from broker.wire.access import AccessKind, ListOwners
-from broker.wire.end_access import NAMES_MAX, EndAccess, EndAccessAnswer
+from broker.wire.people.access import AccessKind, ListOwners
+from broker.wire.people.end_access import NAMES_MAX, EndAccess, EndAccessAnswer
 from broker.wire.reasons import Reason
 
 _Sender = Callable[[EndAccess], EndAccessAnswer]

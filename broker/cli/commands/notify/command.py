@@ -13,8 +13,8 @@ from broker.common.duration import format_age
 from broker.common.errors import NotFoundError
 from broker.common.runtime.exit_codes import Exit
 from broker.common.settings.notify_targets import OPTION_KEYS
-from broker.wire.notifications import NotificationsView
-from broker.wire.reporters import LENT_PREFIX
+from broker.wire.monitoring.notifications import NotificationsView
+from broker.wire.monitoring.reporters import LENT_PREFIX
 
 
 @click.group(cls=CommandGroup, commands=(add, remove, notify_reporters.reporters))

@@ -4,7 +4,7 @@ import msgspec
 
 from broker.cli.context import CLIContext
 from broker.cli.terminal.polling import poll_until_result_or_timeout
-from broker.wire.notifications import (
+from broker.wire.monitoring.notifications import (
     NotificationOutboxEntry,
     NotificationsView,
     SendTestNotification,

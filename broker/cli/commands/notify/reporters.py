@@ -7,9 +7,9 @@ from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.json_output import to_json_value
 from broker.common.display import reporters as text
 from broker.common.errors import MeshError
-from broker.wire.facts_settings import ReportersMode
-from broker.wire.problems import ProblemCode
-from broker.wire.reporters import GetReporters, ReportersView, SetReporters
+from broker.wire.journal.records.settings import ReportersMode
+from broker.wire.monitoring.problems import ProblemCode
+from broker.wire.monitoring.reporters import GetReporters, ReportersView, SetReporters
 
 LATER_NOTE = "other hosts may get them later, to fill a vacancy or replace one that is often off"
 OFF_NOTE = "each host deletes the targets when it next reaches the primary"

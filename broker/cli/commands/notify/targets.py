@@ -29,8 +29,8 @@ from broker.common.settings.notify_targets import (
 )
 from broker.common.settings.users import get_account_for_program
 from broker.wire.ids import Service
-from broker.wire.problems import ProblemCode
-from broker.wire.sharing import FeatureChange
+from broker.wire.monitoring.problems import ProblemCode
+from broker.wire.monitoring.sharing import FeatureChange
 
 _FLAGS = {"sender": "--from", "recipients": "--to"}
 """The options whose flag does not follow from their name."""

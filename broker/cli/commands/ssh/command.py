@@ -26,10 +26,10 @@ from broker.common.errors import NotFoundError, StorageError, UnavailableError
 from broker.common.host import openssh
 from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.files import write_atomic
-from broker.wire import ssh as wire
-from broker.wire import ssh_formats
-from broker.wire.deployments import judge_report
-from broker.wire.problems import ProblemCode
+from broker.wire.certificates.deployments import judge_report
+from broker.wire.monitoring.problems import ProblemCode
+from broker.wire.people import ssh as wire
+from broker.wire.people import ssh_formats
 
 _KEY_LINE = re.compile(r"^[ \t]*(?!#)(?:@\S+\s)?([!-~]+)\s(?:.*\s)?AAAA(.*)", re.MULTILINE)
 

@@ -19,10 +19,10 @@ from broker.common.display import revocation_report
 from broker.common.display.formatting import format_date
 from broker.common.duration import Duration
 from broker.common.runtime.exit_codes import Exit
-from broker.wire import ssh as wire
-from broker.wire.enforcement import Reach
-from broker.wire.login import BlockPerson
-from broker.wire.problems import ProblemCode
+from broker.wire.monitoring.problems import ProblemCode
+from broker.wire.people import ssh as wire
+from broker.wire.people.login import BlockPerson
+from broker.wire.revocation.enforcement import Reach
 
 REASON_OPTION = click.option("--reason", default="", help="Reason to record in the audit log.")
 WAIT_OPTION = revoking.DEFAULT_WAIT_OPTION

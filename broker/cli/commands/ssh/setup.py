@@ -17,8 +17,8 @@ from broker.common.errors import ConflictError
 from broker.common.host import openssh, sshd
 from broker.common.host.openssh import SSHSetup
 from broker.common.runtime.exit_codes import Exit
-from broker.wire import ssh as wire
-from broker.wire.problems import ProblemCode, list_texts
+from broker.wire.monitoring.problems import ProblemCode, list_texts
+from broker.wire.people import ssh as wire
 
 
 def _parse_allowed_roles_by_account(values: tuple[str, ...]) -> dict[str, tuple[str, ...]]:

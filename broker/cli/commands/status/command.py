@@ -18,9 +18,9 @@ from broker.common.display import standby_text
 from broker.common.display.health import collect_health_problems
 from broker.common.errors import UnavailableError
 from broker.common.runtime.exit_codes import Exit
-from broker.wire.audit import GetComplianceReport
+from broker.wire.cluster.audit import GetComplianceReport
+from broker.wire.monitoring.problems import Action, HealthProblem, ProblemCode, build_problem
 from broker.wire.node import StatusView
-from broker.wire.problems import Action, HealthProblem, ProblemCode, build_problem
 
 DEFAULT_WAIT_MS = 60_000
 WAIT_STATES: Mapping[str, Callable[[StatusView], bool]] = {

@@ -11,8 +11,8 @@ from broker.common.display.health import (
 )
 from broker.common.display.rejoin_hint import describe_rejection
 from broker.common.duration import format_age, format_due_in, format_duration
+from broker.wire.monitoring.problems import ProblemCode
 from broker.wire.node import OutageToleranceView, StatusView
-from broker.wire.problems import ProblemCode
 
 NOTABLE_PHASES = {"suspecting": "suspecting", "pending": "pending", "caretaking": "caretaker"}
 """The words for the failover phases that are shown next to the role."""

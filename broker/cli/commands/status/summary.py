@@ -14,9 +14,9 @@ from broker.common.duration import format_duration, format_time_left
 from broker.common.errors import MeshError
 from broker.common.host import service_files
 from broker.common.text import abbreviate_list
-from broker.wire.deployments import Deployment, DeploymentsView
+from broker.wire.certificates.deployments import Deployment, DeploymentsView
+from broker.wire.monitoring.problems import HealthProblem
 from broker.wire.node import GuestsSummary, StatusView
-from broker.wire.problems import HealthProblem
 
 SERVICES_SHOWN = 20
 NAMES_SHOWN = 2

@@ -32,10 +32,10 @@ from broker.common.host.addresses import is_on_internal_bridge
 from broker.common.runtime.exit_codes import Exit
 from broker.common.settings import advertised_addresses, probe_target
 from broker.common.settings.validation import is_loopback
-from broker.wire.deployments import DEFAULT_CHECK_ADDRESS
+from broker.wire.certificates.deployments import DEFAULT_CHECK_ADDRESS
 from broker.wire.hostname import is_dns_name
-from broker.wire.problems import ProblemCode
-from broker.wire.revocation_checks import MEMBER_PREFIX, VERDICT_HEADER
+from broker.wire.monitoring.problems import ProblemCode
+from broker.wire.revocation.checks import MEMBER_PREFIX, VERDICT_HEADER
 
 EXAMPLE_SITE = "app.home.arpa"
 EXAMPLE_BACKEND = "127.0.0.1:8080"

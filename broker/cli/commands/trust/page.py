@@ -19,9 +19,9 @@ from broker.common.host.trust_page import DEFAULT_TRUST_PAGE_PORT, get_trust_pag
 from broker.common.runtime.exit_codes import Exit
 from broker.common.settings import shared
 from broker.common.settings.advertised_addresses import join_host_port, split_host_and_port
+from broker.wire.monitoring.problems import ProblemCode
+from broker.wire.monitoring.sharing import GetSharedSettings
 from broker.wire.node import GetNode
-from broker.wire.problems import ProblemCode
-from broker.wire.sharing import GetSharedSettings
 
 OPEN_TIMEOUT_MS = 5_000
 

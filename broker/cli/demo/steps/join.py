@@ -20,7 +20,7 @@ from broker.cli.demo.workdir import create_node_home
 from broker.common.clock import wall_clock_s
 from broker.common.display.formatting import short_serial
 from broker.common.runtime.exit_codes import Exit
-from broker.wire.invite import decode_invite, encode_invite
+from broker.wire.hosts.invite import decode_invite, encode_invite
 
 MEMBERSHIP_TIMEOUT_S = 15.0
 APPROVAL_WAIT = "20s"

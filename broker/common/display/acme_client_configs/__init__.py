@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from broker.common.display.acme_client_configs import command_line, platforms, servers, shell
 from broker.common.display.acme_client_configs.params import ACMEClientConfigParams
-from broker.wire.challenges import WILDCARD_PREFIX
+from broker.wire.certificates.challenges import WILDCARD_PREFIX
 from broker.wire.hostname import looks_like_ip_address
 
 

@@ -6,7 +6,7 @@ from urllib.parse import urlsplit
 
 from broker.common.display.acme_client_configs import shell, stored_certificates
 from broker.common.display.acme_client_configs.params import ACMEClientConfigParams
-from broker.wire.challenges import WILDCARD_PREFIX
+from broker.wire.certificates.challenges import WILDCARD_PREFIX
 from broker.wire.hostname import looks_like_ip_address
 
 CERTBOT_UNITS = ("certbot", "certbot-renew", "snap.certbot.renew")

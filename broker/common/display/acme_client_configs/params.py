@@ -3,7 +3,7 @@
 import msgspec
 
 from broker.common.display.acme_address import CAAddress, get_ca_address
-from broker.wire.acme import GuestEABCredentials
+from broker.wire.certificates.acme import GuestEABCredentials
 from broker.wire.hostname import looks_like_ip_address
 
 PLACEHOLDER_LABEL = "NAME"

@@ -13,9 +13,9 @@ from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
 from broker.server.rules.pki.external_root import validate_cross_certificate
-from broker.wire.authority import CAInfoView, InstallCrossCertificate
-from broker.wire.facts import RootCrossSigned
+from broker.wire.authority.ca import CAInfoView, InstallCrossCertificate
 from broker.wire.ids import Service
+from broker.wire.journal.facts import RootCrossSigned
 
 CROSS_BYTES_MAX = 32_768
 """Maximum size of the cross-signed chain, which services send in every handshake.

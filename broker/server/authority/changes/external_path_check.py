@@ -23,7 +23,7 @@ from broker.server.rules.pki.external_constraints import ExternalChain
 from broker.server.rules.pki.external_root import NEW_ROOT_HINT
 from broker.server.rules.pki.issuer import Issuer
 from broker.server.rules.pki.profile import GuestProfile
-from broker.wire.policy import Policy
+from broker.wire.authority.policy import Policy
 
 X509_V_FLAG_NO_CHECK_TIME = 0x200000
 HANDSHAKE_FLIGHTS = 3

@@ -26,12 +26,12 @@ from broker.server.engine.core.handler import handler
 from broker.server.ledger.rows import MemberRow
 from broker.server.rules.pki import renew_issuer
 from broker.server.rules.pki.cross_sign import find_earliest_not_after
-from broker.wire.authority import CAInfoView, ReissueIssuingCertificate, RenewIssuingCertificate
+from broker.wire.authority.ca import CAInfoView, ReissueIssuingCertificate, RenewIssuingCertificate
 from broker.wire.base import ErrorReply
 from broker.wire.codec import convert_error_to_reply
 from broker.wire.events import BundleChanged, CALockStateChanged
-from broker.wire.facts import AuthorityUnlockFailed, MemberEndpointOrKeyChanged
 from broker.wire.ids import Service
+from broker.wire.journal.facts import AuthorityUnlockFailed, MemberEndpointOrKeyChanged
 from broker.wire.reasons import Reason
 
 ACTOR = "broker"

@@ -46,12 +46,12 @@ from broker.server.rules.pki.seal_format import (
 )
 from broker.server.rules.pki.totp import SECRET_BYTES as TOTP_SECRET_BYTES
 from broker.server.rules.pki.totp import build_otpauth_uri, format_totp_key
-from broker.wire import key_slots
+from broker.wire.authority import key_slots
 from broker.wire.base import ErrorReply
 from broker.wire.codec import convert_error_to_reply, encode
 from broker.wire.events import CALockStateChanged, RosterSyncRequested
-from broker.wire.facts import KeySlotAdded, KeySlotRemoved
 from broker.wire.ids import Service
+from broker.wire.journal.facts import KeySlotAdded, KeySlotRemoved
 from broker.wire.messages import ReplyEnvelope
 
 LOCAL_ADDED = "slots.added"

@@ -32,10 +32,10 @@ from broker.server.rules.pki import recovery_slots, shared_root_key
 from broker.server.rules.pki.authority import compute_sha256_fingerprint
 from broker.server.rules.pki.seal import unlock_ca_keys_with_passphrase
 from broker.server.rules.pki.seal_format import CASecretEncryptor, SealedKeys
-from broker.wire.facts import KitReplaced
+from broker.wire.authority.recovery_kit import NewKitReply, ReplaceKit, format_kit_id
 from broker.wire.ids import Service
+from broker.wire.journal.facts import KitReplaced
 from broker.wire.reasons import Reason
-from broker.wire.recovery_kit import NewKitReply, ReplaceKit, format_kit_id
 
 
 class _Replacement(NamedTuple):

@@ -32,11 +32,11 @@ from broker.server.engine.peers import peer_auth
 from broker.server.rules.pki.seal import unlock_ca_keys_with_slot_secret
 from broker.server.rules.pki.seal_format import KeySlot
 from broker.server.rules.pki.slots import PeerUnlockKeyShares
-from broker.wire import key_slots
+from broker.wire.authority import key_slots
 from broker.wire.base import Ack, Body
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
-from broker.wire.facts import AuthorityUnlockFailed, UnlockKeyShareSentToPeer
 from broker.wire.ids import Hex, Host, Service, Text, UnixSeconds
+from broker.wire.journal.facts import AuthorityUnlockFailed, UnlockKeyShareSentToPeer
 from broker.wire.node import NodeEndpoint
 from broker.wire.reasons import Reason
 

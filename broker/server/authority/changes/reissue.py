@@ -29,11 +29,11 @@ from broker.server.engine.peers import standby_levels
 from broker.server.rules.pki.chain import parse_der_certificate
 from broker.server.rules.pki.renew_issuer import IntermediateProfile, reissue_issuing_certificate
 from broker.server.rules.policy import rules
-from broker.wire.authority import CAInfoView, ReissueIssuingCertificate
-from broker.wire.fact_levels import SSH_LEVEL
-from broker.wire.facts import PolicyChanged
+from broker.wire.authority.ca import CAInfoView, ReissueIssuingCertificate
+from broker.wire.authority.policy import Policy, PolicyPatch
 from broker.wire.ids import Service
-from broker.wire.policy import Policy, PolicyPatch
+from broker.wire.journal.fact_levels import SSH_LEVEL
+from broker.wire.journal.facts import PolicyChanged
 
 
 @handler(by=Service.CONSOLE, decision=True)

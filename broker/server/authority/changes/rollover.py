@@ -49,13 +49,14 @@ from broker.server.rules.pki.cross_sign import (
 )
 from broker.server.rules.pki.seal_format import make_argon2_cost
 from broker.server.rules.policy.rules import apply_policy_patch
-from broker.wire import facts, rollover
+from broker.wire.authority import rollover
+from broker.wire.authority.policy import PolicyPatch
 from broker.wire.base import ErrorReply
 from broker.wire.codec import convert_error_to_reply, encode
 from broker.wire.events import BundleChanged
 from broker.wire.ids import Host, Service, Text
+from broker.wire.journal import facts
 from broker.wire.messages import ReplyEnvelope
-from broker.wire.policy import PolicyPatch
 
 LIMITER_KEY = "rollover"
 """Rate limiter key for wrong passphrases."""

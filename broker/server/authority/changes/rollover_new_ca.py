@@ -28,7 +28,7 @@ from broker.server.rules.pki import (
 from broker.server.rules.pki.chain import is_newer_certificate
 from broker.server.rules.pki.seal import PlaintextCAKeyMaterial, unlock_ca_keys_with_passphrase
 from broker.wire.base import RedactedRepr
-from broker.wire.facts import RolloverStarted
+from broker.wire.journal.facts import RolloverStarted
 
 
 class NextCAParams(RedactedRepr, msgspec.Struct, frozen=True):

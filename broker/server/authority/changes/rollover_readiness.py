@@ -11,8 +11,8 @@ from broker.server.authority.keys import machine_key, rollover_phases
 from broker.server.authority.keys.state import AuthorityState
 from broker.server.authority.signing.trust import get_locally_trusted_root_fingerprints
 from broker.server.engine.peers.presence import compute_heartbeat_interval_ms
-from broker.server.ledger.inventory import GUEST_KINDS, CertificateFilter
-from broker.server.ledger.rollover import MemberIssuerRow
+from broker.server.ledger.features.rollover import MemberIssuerRow
+from broker.server.ledger.queries.inventory import GUEST_KINDS, CertificateFilter
 from broker.server.ledger.rows import MemberRow, RolloverRow
 from broker.server.rules.pki.chain import get_subject_key_identifier, was_leaf_issued_by_key_id
 from broker.wire.ids import Host

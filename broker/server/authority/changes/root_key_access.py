@@ -20,10 +20,10 @@ from broker.server.engine.core.handler import handler
 from broker.server.rules.pki import seal, shared_root_key, slots
 from broker.server.rules.pki.recovery_kit import parse_recovery_secret
 from broker.server.rules.pki.seal_format import CASecretEncryptor, KDFCost, make_argon2_cost
-from broker.wire.facts import KeySlotAdded, KeySlotRemoved
+from broker.wire.authority.recovery_kit import RootKeyAccessReply, SetRootKeyAccess
 from broker.wire.ids import Service
+from broker.wire.journal.facts import KeySlotAdded, KeySlotRemoved
 from broker.wire.reasons import Reason
-from broker.wire.recovery_kit import RootKeyAccessReply, SetRootKeyAccess
 
 AUDIT_SLOT = "root-key"
 """The audit log shows the copy as a passphrase slot with this ID."""

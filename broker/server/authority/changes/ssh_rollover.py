@@ -7,9 +7,9 @@ from broker.server.authority.keys.state import AuthorityState
 from broker.server.authority.revocation.ssh_trust import is_ssh_ca_key_revoked
 from broker.server.engine.node.state import NodeState
 from broker.server.engine.peers import host_services
+from broker.server.ledger.features.ssh import SSHCertificateRow
 from broker.server.ledger.rows import RolloverRow
-from broker.server.ledger.ssh import SSHCertificateRow
-from broker.wire.ssh_trust import SSHHostReport, SSHUsage
+from broker.wire.people.ssh_trust import SSHHostReport, SSHUsage
 
 HOSTS_LISTED_MAX = 3
 

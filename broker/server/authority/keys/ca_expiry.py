@@ -8,7 +8,7 @@ from broker.server.authority.keys import cross_certificate_status, root_key
 from broker.server.authority.keys.state import AuthorityState
 from broker.server.rules.pki.chain import parse_der_certificate
 from broker.server.rules.pki.cross_sign import find_earliest_not_after
-from broker.wire.problems import Action
+from broker.wire.monitoring.problems import Action
 
 
 class CAExpiryWarning(msgspec.Struct, frozen=True):

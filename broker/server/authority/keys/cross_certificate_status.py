@@ -13,7 +13,7 @@ from broker.server.ledger.rows import MeshRow
 from broker.server.rules.pki.chain import parse_der_certificate
 from broker.server.rules.pki.external_constraints import ExternalChain
 from broker.server.rules.pki.external_root import has_path_length_constraint
-from broker.wire.problems import Problem, ProblemCode
+from broker.wire.monitoring.problems import Problem, ProblemCode
 
 MIN_CAPPED_LIFETIME_S = 30 * 86_400
 """Leaf certificates are shortened to expire with the cross-signature, but never below this."""

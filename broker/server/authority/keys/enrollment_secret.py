@@ -7,7 +7,7 @@ from broker.server.authority.keys.rollover_keys import get_inactive_ca_wrapping_
 from broker.server.authority.keys.state import AuthorityState
 from broker.server.engine.core.batch import Batch
 from broker.server.rules.pki.totp import decrypt_totp_secret, encrypt_totp_secret
-from broker.wire.facts import TOTPRotated
+from broker.wire.journal.facts import TOTPRotated
 
 
 def get_totp_enrollment_secret(authority: AuthorityState) -> bytes:

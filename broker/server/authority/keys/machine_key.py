@@ -24,8 +24,8 @@ from broker.server.ledger.rows import MemberRow
 from broker.server.rules.pki import machine_key
 from broker.server.rules.pki.machine_key import sign_with_machine_key as create_proof
 from broker.server.rules.pki.seal_format import CREDENTIAL_BYTES
-from broker.wire.facts import MemberEndpointOrKeyChanged
 from broker.wire.ids import Host
+from broker.wire.journal.facts import MemberEndpointOrKeyChanged
 
 ACTOR = "broker"
 THEFT_DETECTION_WINDOW_S = 90 * 86_400

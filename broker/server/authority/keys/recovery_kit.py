@@ -21,7 +21,7 @@ from broker.server.engine.node.state import NodeState
 from broker.server.ledger.rows import MeshRow
 from broker.server.rules.pki import recovery_slots
 from broker.server.rules.pki.seal_format import CASecretEncryptor, KeySlot
-from broker.wire.recovery_kit import REVOCATION_KIND, format_kit_id
+from broker.wire.authority.recovery_kit import REVOCATION_KIND, format_kit_id
 
 LOCAL_REMOVED = "slots.removed-kit"
 """Ledger key for the kit whose slot an operator has removed from this node."""

@@ -17,9 +17,9 @@ import msgspec
 from broker.common.errors import ConflictError
 from broker.common.text import abbreviate_list
 from broker.common.units import UnixSeconds
+from broker.wire.authority.rollover import RolloverPhase
 from broker.wire.ids import Host, Text
 from broker.wire.reasons import Reason
-from broker.wire.rollover import RolloverPhase
 
 ONLINE_WINDOW_MIN_S = 60
 """Minimum time without a heartbeat before a member counts as offline."""

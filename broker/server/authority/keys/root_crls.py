@@ -7,8 +7,8 @@ from broker.common.errors import MeshError
 from broker.server.authority.keys.state import AuthorityState
 from broker.server.rules.pki.crl import verify_crl
 from broker.wire.codec import decode_journal_record
-from broker.wire.facts import MeshCreated
-from broker.wire.roster import FORMER_ROOTS_MAX
+from broker.wire.hosts.roster import FORMER_ROOTS_MAX
+from broker.wire.journal.facts import MeshCreated
 
 
 def list_former_root_crls(authority: AuthorityState) -> tuple[bytes, ...]:

@@ -21,12 +21,12 @@ from broker.server.engine.peers import standby_levels
 from broker.server.rules.pki import seal, shared_root_key
 from broker.server.rules.pki.authority import compute_sha256_fingerprint
 from broker.server.rules.pki.recovery_kit import parse_recovery_secret
-from broker.wire import facts
+from broker.wire.authority.root_key import DeclineRootKey, RootKeySharing, ShareRootKey
 from broker.wire.base import Ack
 from broker.wire.ids import Service
-from broker.wire.problems import HealthProblem, ProblemCode
+from broker.wire.journal import facts
+from broker.wire.monitoring.problems import HealthProblem, ProblemCode
 from broker.wire.reasons import Reason
-from broker.wire.root_key import DeclineRootKey, RootKeySharing, ShareRootKey
 
 
 class RootKeyCopies(msgspec.Struct, frozen=True):
@@ -129,7 +129,7 @@ def _find_founder(authority: AuthorityState) -> str:
         return ""
     ledger = authority.ledger
     rollover = ledger.find_rollover_by_new_root_pin(mesh.pin)
-    created = ledger.get_history_record(1 if rollover is None else rollover.sequence).stamp
+    created = ledger.get_history_record(1 if rollover is None else rollover.sequence).logical_time
     if created.term != ledger.term and ledger.get_shared_root_key(mesh.pin):
         return ""  # under 0.4.0, a founder erases its copy when it becomes a standby
     founder = ledger.member_by_host(created.node)
@@ -137,7 +137,7 @@ def _find_founder(authority: AuthorityState) -> str:
         return ""
     for sequence in ledger.list_join_sequences_of_name(founder.host, founder.member_id):
         joined = ledger.get_history_record(sequence)
-        if joined.stamp < created:
+        if joined.logical_time < created:
             return founder.host
         if (
             isinstance(joined.fact, facts.MemberJoined)

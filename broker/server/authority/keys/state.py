@@ -22,7 +22,7 @@ from broker.server.rules.pki.issuer import Issuer
 from broker.server.rules.pki.seal import DecryptedCAKeys
 from broker.server.rules.pki.seal_format import KeySlot, SealedKeys
 from broker.wire.base import RedactedRepr
-from broker.wire.expiry_dates import ExpiryDates
+from broker.wire.certificates.expiry_dates import ExpiryDates
 from broker.wire.ids import CAState
 
 TOTP_ROTATION_TTL_MS = 600_000

@@ -16,9 +16,9 @@ from broker.server.engine.core.batch import Batch
 from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.rows import MemberRow, MeshRow
 from broker.server.rules.policy.names import is_permitted_san, make_host_domain_name
-from broker.wire.facts import MemberRenamed
 from broker.wire.hostname import SANS_MAX
-from broker.wire.problems import Problem, ProblemCode
+from broker.wire.journal.facts import MemberRenamed
+from broker.wire.monitoring.problems import Problem, ProblemCode
 
 SKIPPED_SHOWN = 5
 

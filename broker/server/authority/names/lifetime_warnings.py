@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from broker.common.duration import format_duration_floor
 from broker.server.ledger.ledger import Ledger
-from broker.wire.problems import Problem, ProblemCode
+from broker.wire.monitoring.problems import Problem, ProblemCode
 
 SCANNED_MAX = 1000
 

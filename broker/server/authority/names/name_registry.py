@@ -23,7 +23,7 @@ from broker.server.rules.policy.names import (
     make_tls_server_name,
 )
 from broker.server.rules.policy.rules import WILDCARD_PREFIX
-from broker.wire.mdns_name import INSTANCE_PREFIX, MESH_DIGITS, build_mdns_service_label
+from broker.wire.cluster.mdns_name import INSTANCE_PREFIX, MESH_DIGITS, build_mdns_service_label
 
 SHARED_CA_LABEL = "ca"
 

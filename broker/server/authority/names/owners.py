@@ -12,8 +12,8 @@ from broker.server.engine.core.batch import Batch
 from broker.server.engine.node.state import NodeState
 from broker.server.engine.peers import standby_levels
 from broker.server.ledger.ledger import Ledger
-from broker.wire.access import KIND_NOUNS, AccessKind
-from broker.wire.facts import AnyFact, OwnerSet
+from broker.wire.journal.facts import AnyFact, OwnerSet
+from broker.wire.people.access import KIND_NOUNS, AccessKind
 
 PERSON_BYTES_MAX = 253
 

@@ -26,13 +26,19 @@ from broker.server.ledger.rows import MeshRow
 from broker.server.rules.pki.chain import parse_der_certificate
 from broker.server.rules.pki.profile import read_issuer_constraints
 from broker.server.rules.policy import renewal_schedule, rules
+from broker.wire.authority.key_slots import UNATTENDED_SLOT_KINDS
+from broker.wire.authority.policy import (
+    GetPolicy,
+    Policy,
+    PolicyView,
+    PolicyViolationEntry,
+    SetPolicy,
+)
+from broker.wire.authority.profiles import PROFILES
 from broker.wire.codec import convert_error_to_reply
-from broker.wire.facts import PolicyChanged
 from broker.wire.ids import Service
-from broker.wire.key_slots import UNATTENDED_SLOT_KINDS
-from broker.wire.policy import GetPolicy, Policy, PolicyView, PolicyViolationEntry, SetPolicy
-from broker.wire.problems import Problem, ProblemCode, list_texts
-from broker.wire.profiles import PROFILES
+from broker.wire.journal.facts import PolicyChanged
+from broker.wire.monitoring.problems import Problem, ProblemCode, list_texts
 
 MEMBERS_PER_STEP = 200
 """Members checked per step, which takes 2 to 5 ms on a single-board computer."""

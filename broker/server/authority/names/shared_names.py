@@ -18,9 +18,9 @@ from broker.server.engine.node.state import NodeState
 from broker.server.engine.peers import standby_levels
 from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.rows import GuestRow, MemberRow
-from broker.wire.fact_levels import ROOT_KEY_LEVEL
-from broker.wire.facts import GuestCreated, GuestNamesChanged
-from broker.wire.problems import Action, Problem, ProblemCode, build_problem
+from broker.wire.journal.fact_levels import ROOT_KEY_LEVEL
+from broker.wire.journal.facts import GuestCreated, GuestNamesChanged
+from broker.wire.monitoring.problems import Action, Problem, ProblemCode, build_problem
 
 
 class SharedName(NamedTuple):

@@ -29,11 +29,11 @@ from broker.server.engine.node.logic.revocations import (
     make_key,
 )
 from broker.server.engine.node.state import NodeState
-from broker.server.ledger.inventory import CertificateFilter, InventoryRow
 from broker.server.ledger.ledger import Ledger
+from broker.server.ledger.queries.inventory import CertificateFilter, InventoryRow
 from broker.server.rules.pki.crl import list_crl_serials
 from broker.server.rules.policy.renewal_schedule import GUEST_LIFETIME_S_MAX
-from broker.wire.inventory import HolderKind
+from broker.wire.certificates.inventory import HolderKind
 
 STEP_MAX = 500
 """The revocations that one transaction journals, unless too many would be left to remember."""

@@ -25,12 +25,13 @@ from broker.server.engine.node.logic.revocations import (
     make_reclaim_id,
     parse_revocation_key_expiry,
 )
-from broker.server.ledger.inventory import GUEST_KINDS, CertificateFilter
 from broker.server.ledger.ledger import Ledger
-from broker.wire import facts, recovery_kit
-from broker.wire.facts_revocation import KEY_COMPROMISE_REASON
-from broker.wire.ssh_formats import format_fingerprint
-from broker.wire.ssh_trust import SSHUsage
+from broker.server.ledger.queries.inventory import GUEST_KINDS, CertificateFilter
+from broker.wire.authority import recovery_kit
+from broker.wire.journal import facts
+from broker.wire.journal.records.revocation import KEY_COMPROMISE_REASON
+from broker.wire.people.ssh_formats import format_fingerprint
+from broker.wire.people.ssh_trust import SSHUsage
 
 ACTOR = RECOVERY_ACTOR
 ACCOUNT_KIND = "account"

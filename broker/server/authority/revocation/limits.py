@@ -21,10 +21,10 @@ from broker.server.engine.node.logic import revocations
 from broker.server.engine.node.state import NodeState
 from broker.server.ledger.ledger import Ledger
 from broker.wire.codec import MESSAGE_BYTES_MAX, encode_untagged_struct
-from broker.wire.facts import AnyFact, SSHLabelRevoked, SSHRevoked
-from broker.wire.problems import Action, Problem, ProblemCode, build_problem
-from broker.wire.revocation_reports import PROOF_BYTES_MAX
-from broker.wire.roster import TrustBundleContents
+from broker.wire.hosts.roster import TrustBundleContents
+from broker.wire.journal.facts import AnyFact, SSHLabelRevoked, SSHRevoked
+from broker.wire.monitoring.problems import Action, Problem, ProblemCode, build_problem
+from broker.wire.revocation.reports import PROOF_BYTES_MAX
 
 WARNING_FRACTION = 0.8
 BODY_BYTES_MAX = MESSAGE_BYTES_MAX - 32_768

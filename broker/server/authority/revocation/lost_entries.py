@@ -21,12 +21,13 @@ from broker.server.engine.node.logic.revocations import RevocationEvidence
 from broker.server.engine.node.state import NodeState
 from broker.server.engine.peers import former_primaries, gaps
 from broker.server.ledger.ledger import Ledger
-from broker.server.ledger.split_brain_merge_queries import HistoryRecord
+from broker.server.ledger.queries.split_brain_merge import HistoryRecord
 from broker.server.rules.pki import ssh_identities
 from broker.server.rules.policy.renewal_schedule import GUEST_LIFETIME_S_MAX
-from broker.wire import facts, lost_holders
-from broker.wire.login import LIFETIME_S_MAX
-from broker.wire.signed_statements import JournalHeadPosition
+from broker.wire.cluster.signed_statements import JournalHeadPosition
+from broker.wire.journal import facts
+from broker.wire.people.login import LIFETIME_S_MAX
+from broker.wire.revocation import lost_holders
 
 
 def reconcile(
@@ -121,7 +122,7 @@ def is_possible_name(name: str) -> bool:
 
 def _had_seen(head: JournalHeadPosition, record: HistoryRecord) -> bool:
     # A primary that was rolled back reuses its term and sequence numbers, so compare the time too.
-    stamp = record.local_stamp
+    stamp = record.local_logical_time
     return stamp.term <= head.term and stamp.sequence < head.sequence and stamp.at <= head.issued_at
 
 

@@ -24,8 +24,8 @@ from broker.server.rules.pki.authority import compute_sha256_fingerprint
 from broker.server.rules.pki.crl import list_crl_serials, read_crl_next_update
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.events import RosterSyncRequested
-from broker.wire.revocation_reports import PROOF_BYTES_MAX, RevocationProof, RevocationsAdopted
-from broker.wire.roster import TrustBundleContents
+from broker.wire.hosts.roster import TrustBundleContents
+from broker.wire.revocation.reports import PROOF_BYTES_MAX, RevocationProof, RevocationsAdopted
 
 LOCAL_STILL_REVOKED = "still-revoked"
 STORED_BYTES_MAX = 32 * 1_048_576

@@ -17,12 +17,13 @@ from broker.server.authority.revocation import unknown_certificates
 from broker.server.authority.revocation.limits import RevocationListFullError, require_room
 from broker.server.engine.core.batch import Batch, StandbyTooOldError
 from broker.server.engine.node.state import NodeState
-from broker.server.ledger import inventory
 from broker.server.ledger.ledger import Ledger
+from broker.server.ledger.queries import inventory
 from broker.server.ledger.rows import GuestRow
 from broker.server.rules.policy.renewal_schedule import GUEST_LIFETIME_S_MAX
+from broker.wire.certificates.inventory import HolderKind
 from broker.wire.events import BundleChanged
-from broker.wire.facts import (
+from broker.wire.journal.facts import (
     AnyFact,
     CertificateRevoked,
     GuestRevoked,
@@ -30,10 +31,9 @@ from broker.wire.facts import (
     PersonBlocked,
     SSHRevoked,
 )
-from broker.wire.facts_revocation import KEY_COMPROMISE_REASON, is_key_compromise
-from broker.wire.inventory import HolderKind
-from broker.wire.ssh_formats import format_fingerprint
-from broker.wire.ssh_trust import RevokedSSHSerial, SSHUsage
+from broker.wire.journal.records.revocation import KEY_COMPROMISE_REASON, is_key_compromise
+from broker.wire.people.ssh_formats import format_fingerprint
+from broker.wire.people.ssh_trust import RevokedSSHSerial, SSHUsage
 
 RECOVERY_ACTOR = "recovery"
 SAME_KEY_REASON = "its key was revoked as compromised"

@@ -5,8 +5,8 @@ from collections.abc import Callable, Iterable
 
 from broker.server.engine.core.batch import Batch
 from broker.server.ledger.ledger import Ledger
-from broker.server.ledger.split_brain_merge_queries import HistoryRecord
-from broker.wire import facts
+from broker.server.ledger.queries.split_brain_merge import HistoryRecord
+from broker.wire.journal import facts
 
 
 def open_merge_conflict_review(
@@ -38,7 +38,9 @@ def open_for_revoked_invite(
         member = ledger.member(member_id)
         use = ledger.get_history_record(sequence)
         if member is not None and member.state == "active" and not had_seen(use):
-            joined = facts.ConflictSide(use.stamp.node, use.stamp.at, member_id, member.host)
+            joined = facts.ConflictSide(
+                use.logical_time.node, use.logical_time.at, member_id, member.host
+            )
             open_merge_conflict_review(
                 ledger, batch, "withdrawn", invite_id, (joined, revocation), (member_id,), actor
             )

@@ -16,11 +16,17 @@ from broker.server.engine.node.logic.revocations import MEMBER_KIND
 from broker.server.engine.node.state import NodeState
 from broker.server.ledger.ledger import Ledger
 from broker.server.rules.pki import ssh_identities
-from broker.wire.facts_ssh import SSHRevoked
-from broker.wire.roster import TrustBundleContents
-from broker.wire.ssh import NAME_PATTERN
-from broker.wire.ssh_formats import hash_ca_key
-from broker.wire.ssh_trust import RevokedSSHSerial, SSHAnchors, SSHRevocations, SSHTrust, SSHUsage
+from broker.wire.hosts.roster import TrustBundleContents
+from broker.wire.journal.records.ssh import SSHRevoked
+from broker.wire.people.ssh import NAME_PATTERN
+from broker.wire.people.ssh_formats import hash_ca_key
+from broker.wire.people.ssh_trust import (
+    RevokedSSHSerial,
+    SSHAnchors,
+    SSHRevocations,
+    SSHTrust,
+    SSHUsage,
+)
 
 _KEY = re.compile(r"[0-9a-f]{64}")
 _CERTIFICATE = re.compile(r"([0-9a-f]{16})@([0-9]{1,12})")

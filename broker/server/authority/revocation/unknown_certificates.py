@@ -12,7 +12,7 @@ from broker.server.engine.core.batch import Batch
 from broker.server.engine.peers.deployments import load_saved_reports_of
 from broker.server.ledger.ledger import Ledger
 from broker.server.rules.policy.renewal_schedule import GUEST_LIFETIME_S_MAX
-from broker.wire.roster import AuthenticatedPeer
+from broker.wire.hosts.roster import AuthenticatedPeer
 
 LOCAL_PREFIX = "unrecorded."
 SERIALS_MAX = 4

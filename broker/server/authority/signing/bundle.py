@@ -18,12 +18,12 @@ from broker.server.rules.pki.authority import compute_sha256_fingerprint
 from broker.server.rules.pki.bundle import sign_bundle
 from broker.server.rules.pki.cross_sign import find_earliest_not_after
 from broker.wire.base import Body
+from broker.wire.cluster.signed_statements import JournalHeadPosition
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.events import BundleChanged
+from broker.wire.hosts.roster import SSH_PINS_MAX, SignedTrustBundle, TrustBundleContents
 from broker.wire.ids import Hex, Term
 from broker.wire.node import NodeEndpoint
-from broker.wire.roster import SSH_PINS_MAX, SignedTrustBundle, TrustBundleContents
-from broker.wire.signed_statements import JournalHeadPosition
 
 LOCAL_BUNDLE = "bundle"
 LOCAL_PRIMARY = "primary"

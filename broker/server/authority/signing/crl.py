@@ -25,10 +25,10 @@ from broker.server.rules.pki.authority import compute_sha256_fingerprint, pem_to
 from broker.server.rules.pki.crl import VerifiedCRL, parse_pem_crls, sign_crl, verify_crl
 from broker.wire.base import Body
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
-from broker.wire.enrollment import CRLInstalled, InstallCRL
+from broker.wire.hosts.enrollment import CRLInstalled, InstallCRL
+from broker.wire.hosts.renewal import CRL_REISSUE_BITS
+from broker.wire.hosts.roster import SignedTrustBundle
 from broker.wire.ids import Hex
-from broker.wire.renewal import CRL_REISSUE_BITS
-from broker.wire.roster import SignedTrustBundle
 
 CRL_MARGIN_S = 7 * 86_400
 """Margin by which half of a CRL's validity exceeds the longest certificate lifetime.

@@ -22,8 +22,8 @@ from broker.server.rules.pki.authority import compute_sha256_fingerprint
 from broker.server.rules.pki.crl import is_serial_listed_in_crl
 from broker.server.rules.pki.csr import parse_csr
 from broker.server.rules.pki.profile import LeafProfile
+from broker.wire.hosts.renewal import CRLTestCertificatesReply, IssueCRLTestCertificates
 from broker.wire.ids import Service
-from broker.wire.renewal import CRLTestCertificatesReply, IssueCRLTestCertificates
 
 TEST_CERT_QUOTA = RateQuota(20, 3_000)
 """Rate limit per member. `certmesh doctor` sends one request, and each costs two signatures."""

@@ -16,7 +16,7 @@ from broker.server.ledger.ledger import Ledger
 from broker.server.rules.pki.authority import pem_to_der
 from broker.server.rules.pki.chain import parse_der_certificate
 from broker.server.rules.pki.crl import read_crl_next_update
-from broker.wire.expiry_dates import ExpiryDates
+from broker.wire.certificates.expiry_dates import ExpiryDates
 
 CRL_WARNING_S = 3 * 86_400
 """Warn if a CRL expires sooner than this.

@@ -19,10 +19,10 @@ from broker.server.authority.signing import trust
 from broker.server.authority.signing.bundle import LOCAL_BUNDLE
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.node.logic import revocations
-from broker.server.ledger.offline_copy import OfflineCopy
+from broker.server.ledger.local.offline_copy import OfflineCopy
 from broker.server.ledger.sqlite.copy import read_local_value
 from broker.wire.codec import decode_untagged_struct
-from broker.wire.revocation_reports import PROOF_BYTES_MAX, RevocationProof
+from broker.wire.revocation.reports import PROOF_BYTES_MAX, RevocationProof
 
 ARCHIVES_MAX = 4
 

@@ -44,9 +44,9 @@ from broker.server.rules.pki.profile import LeafProfile, parse_ip_san
 from broker.server.rules.policy.names import is_permitted_san, make_tls_server_name
 from broker.server.rules.policy.renewal_schedule import compute_renewal_due_time
 from broker.server.rules.policy.rules import compute_leaf_not_after, require_sans_allowed
-from broker.wire.enrollment import IssuedCertificateChain
-from broker.wire.facts import CertificateIssued, CertificateRenewed
 from broker.wire.hostname import SANS_MAX, is_dns_name
+from broker.wire.hosts.enrollment import IssuedCertificateChain
+from broker.wire.journal.facts import CertificateIssued, CertificateRenewed
 from broker.wire.reasons import Reason
 
 KEY_HOLDERS = frozenset({"primary", "standby"})

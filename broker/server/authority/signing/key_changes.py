@@ -15,7 +15,7 @@ from broker.server.authority.signing import unlock
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import DEFERRED, Caller, DeferredReply
 from broker.wire.codec import convert_error_to_reply
-from broker.wire.facts import AuthorityUnlockFailed
+from broker.wire.journal.facts import AuthorityUnlockFailed
 from broker.wire.messages import AnyReply
 
 ResultCallback = Callable[[Batch, KeySlotChange, object], None]

@@ -38,9 +38,9 @@ from broker.server.rules.pki.renew_issuer import is_renewal_of_issuing_certifica
 from broker.server.rules.pki.seal_format import ISSUING_KEY_PURPOSE, decrypt_blob
 from broker.wire.codec import decode_untagged_struct
 from broker.wire.events import CALockStateChanged, RoleChanged, WorkAvailable
+from broker.wire.hosts.roster import SignedTrustBundle, TrustBundleContents
 from broker.wire.ids import DER, Service
 from broker.wire.node import Membership
-from broker.wire.roster import SignedTrustBundle, TrustBundleContents
 
 SYNC_RETRY_MS = 1_000
 RENEWAL_SPREAD_HEARTBEATS = 6

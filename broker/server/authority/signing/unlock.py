@@ -40,21 +40,21 @@ from broker.server.rules.pki.chain import parse_der_certificate
 from broker.server.rules.pki.issuer import Issuer
 from broker.server.rules.pki.slots import TOTPAttempt, verify_totp_code
 from broker.server.rules.policy.names import make_mesh_internal_domain
-from broker.wire.authority import (
+from broker.wire.authority.ca import (
     CAInfoView,
     GetCAInfo,
     KeySlotView,
     LockAuthority,
     UnlockAuthority,
 )
+from broker.wire.authority.key_slots import UNATTENDED_SLOT_KINDS, SlotKind, UnlockWithTOTP
+from broker.wire.authority.recovery_kit import format_kit_id
 from broker.wire.base import Body, ErrorReply
 from broker.wire.codec import convert_error_to_reply, decode_untagged_struct, encode_untagged_struct
 from broker.wire.events import CALockStateChanged, WorkAvailable
-from broker.wire.facts import AuthorityLocked, AuthorityUnlocked, AuthorityUnlockFailed
 from broker.wire.ids import Count, Service, Text
-from broker.wire.key_slots import UNATTENDED_SLOT_KINDS, SlotKind, UnlockWithTOTP
-from broker.wire.problems import Action, Problem, ProblemCode, build_problem, list_texts
-from broker.wire.recovery_kit import format_kit_id
+from broker.wire.journal.facts import AuthorityLocked, AuthorityUnlocked, AuthorityUnlockFailed
+from broker.wire.monitoring.problems import Action, Problem, ProblemCode, build_problem, list_texts
 
 
 def load_unlocked_keys(

@@ -13,12 +13,12 @@ from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.peers.peer_auth import REJECTION_AUDIT_QUOTA
 from broker.wire.base import Request
-from broker.wire.facts import ActionRefused
-from broker.wire.failover import StepDown
-from broker.wire.failover_probes import KeyHolderProbe
-from broker.wire.remote_workers import RegisterRemoteWorkerKey
-from broker.wire.replication import ReadJournal
-from broker.wire.roster import GetTrustBundle, RecordHeartbeat, WhoAmI
+from broker.wire.cluster.failover import StepDown
+from broker.wire.cluster.failover_probes import KeyHolderProbe
+from broker.wire.cluster.replication import ReadJournal
+from broker.wire.hosts.roster import GetTrustBundle, RecordHeartbeat, WhoAmI
+from broker.wire.journal.facts import ActionRefused
+from broker.wire.processes.remote_workers import RegisterRemoteWorkerKey
 
 DUPLICATE_INTERVAL_MS = 10_000
 """Identical denials of the same actor are recorded once per this interval."""

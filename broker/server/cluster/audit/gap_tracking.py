@@ -7,11 +7,11 @@ from broker.server.cluster.failover import recovery_reviews
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.peers import former_primaries, gaps, presence
 from broker.server.engine.peers.former_primaries import PrimaryChange
-from broker.server.ledger.gaps import GapRow, Head
+from broker.server.ledger.features.gaps import GapRow, Head
 from broker.server.ledger.ledger import Ledger
-from broker.wire.backup_copies import HeldCopy
-from broker.wire.facts import MergeConflictReviewed
-from broker.wire.facts_failover import GAP_ACTOR, RECOVERY_CAUSES, RESTORE_CAUSE
+from broker.wire.cluster.backup_copies import HeldCopy
+from broker.wire.journal.facts import MergeConflictReviewed
+from broker.wire.journal.records.failover import GAP_ACTOR, RECOVERY_CAUSES, RESTORE_CAUSE
 
 RECONNECT_TIMEOUT_S = 300
 """Hosts find a restored primary at a new address within two minutes."""

@@ -14,7 +14,7 @@ from collections.abc import Iterable
 import msgspec
 
 from broker.common.units import Millis, UnixSeconds
-from broker.wire.signed_statements import JournalHeadPosition
+from broker.wire.cluster.signed_statements import JournalHeadPosition
 
 WITNESS_TTL_S = 86_400
 """A member stops counting as a witness after a day without a heartbeat."""

@@ -18,13 +18,13 @@ from broker.server.cluster.failover import recovery_reviews
 from broker.server.cluster.failover.gossip import verify_journal_head
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.peers import former_primaries, gaps
-from broker.server.ledger.gaps import Head
+from broker.server.ledger.features.gaps import Head
 from broker.server.ledger.rows import MemberRow
 from broker.server.rules.failover_election.inputs import JournalTermAndSequence
+from broker.wire.cluster.signed_statements import JournalHeadPosition, SignedJournalHead
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
-from broker.wire.facts import JournalHeadMismatchDetected
-from broker.wire.facts_failover import GAP_ACTOR
-from broker.wire.signed_statements import JournalHeadPosition, SignedJournalHead
+from broker.wire.journal.facts import JournalHeadMismatchDetected
+from broker.wire.journal.records.failover import GAP_ACTOR
 
 LOCAL_WITNESS = "witness"
 PERSIST_INTERVAL_MS = 60_000

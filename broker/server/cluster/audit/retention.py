@@ -16,8 +16,8 @@ from broker.common.units import Millis, UnixSeconds
 from broker.server.cluster.audit.state import AuditState
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.subprocess_jobs import run_broker_subcommand
+from broker.server.ledger.journal.trimming import ArchivedRange
 from broker.server.ledger.ledger import Ledger
-from broker.server.ledger.trimming import ArchivedRange
 
 CHECK_INTERVAL_MS = 3_600_000
 STARTUP_DELAY_MS = 300_000

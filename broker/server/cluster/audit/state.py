@@ -10,8 +10,8 @@ from broker.server.cluster.failover.state import FailoverState
 from broker.server.engine.core.state import CoreState
 from broker.server.engine.core.subsystem import Subsystem
 from broker.server.engine.node.state import NodeState
-from broker.server.ledger.trimming import ArchivedRange
-from broker.wire.signed_statements import JournalHeadPosition
+from broker.server.ledger.journal.trimming import ArchivedRange
+from broker.wire.cluster.signed_statements import JournalHeadPosition
 
 
 class AuditState(Subsystem):

@@ -17,21 +17,21 @@ from broker.server.engine.core.caller import DEFERRED, Caller, DeferredReply
 from broker.server.engine.core.handler import handler
 from broker.server.engine.node.ledger_factory import audit_local_ledger
 from broker.server.engine.peers import gaps
-from broker.server.ledger.audit import AuditReport
+from broker.server.ledger.journal.audit import AuditReport
 from broker.server.ledger.rows import JournalRow
-from broker.wire import facts
-from broker.wire.audit import (
+from broker.wire.base import ErrorReply
+from broker.wire.cluster.audit import (
     AuditLogEntry,
     AuditVerificationResult,
     AuditView,
     ListAudit,
     VerifyAudit,
 )
-from broker.wire.base import ErrorReply
 from broker.wire.codec import convert_error_to_reply
-from broker.wire.facts import AnyFact
-from broker.wire.hash_chain import decode_record_fields_for_display
 from broker.wire.ids import Service
+from broker.wire.journal import facts
+from broker.wire.journal.facts import AnyFact
+from broker.wire.journal.hash_chain import decode_record_fields_for_display
 
 PAGE_MAX = 500
 PAGE_BYTES_MAX = 524_288

@@ -6,7 +6,7 @@ from broker.server.cluster.backup.state import BackupState
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
-from broker.wire.copy_transfer import CHUNK_BYTES, CopyChunk, ReadCopyChunk
+from broker.wire.cluster.copy_transfer import CHUNK_BYTES, CopyChunk, ReadCopyChunk
 from broker.wire.ids import Service
 
 

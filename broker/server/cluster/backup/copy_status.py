@@ -13,11 +13,11 @@ from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
 from broker.server.engine.node.state import NodeState
 from broker.server.engine.peers import held_copies, presence, standby_levels
-from broker.wire import backup_copies as wire
-from broker.wire.facts import BackupCopiesSet
+from broker.wire.cluster import backup_copies as wire
 from broker.wire.hostname import normalize_dns_name
 from broker.wire.ids import Service
-from broker.wire.problems import Action, HealthProblem, ProblemCode, build_problem
+from broker.wire.journal.facts import BackupCopiesSet
+from broker.wire.monitoring.problems import Action, HealthProblem, ProblemCode, build_problem
 
 HOLDERS_SHOWN_MAX = 16
 

@@ -15,8 +15,8 @@ from broker.common.runtime import files
 from broker.common.text import TEXT_LENGTH_MAX
 from broker.server.cluster.backup import file
 from broker.server.rules.pki import backup_format
-from broker.wire.backup_copies import HeldCopy
-from broker.wire.recovery_kit import format_kit_id
+from broker.wire.authority.recovery_kit import format_kit_id
+from broker.wire.cluster.backup_copies import HeldCopy
 
 PARTIAL_NAME = ".download"
 MIB = 1024 * 1024

@@ -24,12 +24,12 @@ from broker.server.engine.core.batch import Batch
 from broker.server.engine.peers import held_copies
 from broker.server.ledger.rows import JournalRow
 from broker.server.rules.pki import backup_format
-from broker.wire.backup_copies import HeldCopy
+from broker.wire.authority.recovery_kit import format_kit_id
+from broker.wire.certificates.guests import MANUAL_ISSUE_METHODS
+from broker.wire.cluster.backup_copies import HeldCopy
 from broker.wire.codec import decode_journal_record, decode_untagged_struct, encode_untagged_struct
-from broker.wire.facts import GuestCertificateIssued, MemberEndpointOrKeyChanged
-from broker.wire.guests import MANUAL_ISSUE_METHODS
-from broker.wire.recovery_kit import format_kit_id
-from broker.wire.ssh_trust import UNCHECKED
+from broker.wire.journal.facts import GuestCertificateIssued, MemberEndpointOrKeyChanged
+from broker.wire.people.ssh_trust import UNCHECKED
 
 LOCAL_COPIES = "backup-copies"
 DIRECTORY = "backup-offer"

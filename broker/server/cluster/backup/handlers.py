@@ -17,8 +17,8 @@ from broker.server.cluster.failover import (
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import DEFERRED, Caller, DeferredReply
 from broker.server.engine.core.handler import handler
-from broker.wire import backup as wire
 from broker.wire.base import Ack
+from broker.wire.cluster import backup as wire
 from broker.wire.codec import convert_error_to_reply, encode
 from broker.wire.ids import Service
 from broker.wire.messages import ReplyEnvelope

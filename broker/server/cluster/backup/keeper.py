@@ -20,8 +20,8 @@ from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
 from broker.server.engine.peers import held_copies
-from broker.wire.backup_copies import HELD_COPIES_MAX, CopyOffer, CopyReport
-from broker.wire.copy_transfer import (
+from broker.wire.cluster.backup_copies import HELD_COPIES_MAX, CopyOffer, CopyReport
+from broker.wire.cluster.copy_transfer import (
     CopyDownloadPlan,
     CopyPosition,
     ReportCopyOffer,

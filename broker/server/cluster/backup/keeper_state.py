@@ -3,7 +3,7 @@
 import msgspec
 
 from broker.server.cluster.backup.copy_store import Listing
-from broker.wire.backup_copies import CopyOffer, HeldCopy
+from broker.wire.cluster.backup_copies import CopyOffer, HeldCopy
 
 
 class Download(msgspec.Struct):

@@ -13,7 +13,7 @@ from broker.server.cluster.backup.state import BackupState, Uptime
 from broker.server.engine.node.state import NodeState
 from broker.server.engine.peers import entrusted_hosts, held_copies, host_services, presence
 from broker.server.ledger.rows import MemberRow
-from broker.wire.backup_copies import KEEPERS_MAX
+from broker.wire.cluster.backup_copies import KEEPERS_MAX
 
 
 def find_obstacle(node: NodeState, member: MemberRow) -> str:

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from broker.common.errors import MeshError
 from broker.server.cluster.backup import file, schedule
 from broker.server.rules.pki import backup_format
-from broker.wire.backup import BackupListEntry
+from broker.wire.cluster.backup import BackupListEntry
 
 
 def list_all(own: Path, kept: Path, mesh_id: str, pin: str) -> tuple[BackupListEntry, ...]:

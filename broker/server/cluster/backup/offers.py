@@ -14,8 +14,8 @@ from broker.server.engine.core.caller import Caller
 from broker.server.engine.node.state import NodeState
 from broker.server.engine.peers import former_primaries, held_copies, peer_auth, presence
 from broker.server.ledger.rows import MemberRow
-from broker.wire.backup_copies import CopyOffer, CopyReport, HeldCopy
-from broker.wire.roster import AuthenticatedPeer
+from broker.wire.cluster.backup_copies import CopyOffer, CopyReport, HeldCopy
+from broker.wire.hosts.roster import AuthenticatedPeer
 
 
 def answer_report(

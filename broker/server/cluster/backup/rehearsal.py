@@ -15,23 +15,23 @@ from broker.server.engine.core.handler import RequestHandler
 from broker.server.engine.processes.registry import release_expired_or_dead_worker_leases
 from broker.server.engine.processes.state import ProcessRegistry
 from broker.server.ledger.ledger import Ledger
-from broker.wire.acme import GetACMEEndpoints
-from broker.wire.audit import ListAudit, VerifyAudit
-from broker.wire.authority import GetCAInfo
-from broker.wire.dashboard import ReportDashboardSessions
-from broker.wire.enrollment import GetCACertificatesAndCRLs, GetCRLChunk
+from broker.wire.authority.ca import GetCAInfo
+from broker.wire.authority.policy import GetPolicy
+from broker.wire.authority.rollover import GetRollover
+from broker.wire.certificates.acme import GetACMEEndpoints
+from broker.wire.certificates.service_page import GetService
+from broker.wire.cluster.audit import ListAudit, VerifyAudit
+from broker.wire.hosts.enrollment import GetCACertificatesAndCRLs, GetCRLChunk
 from broker.wire.ids import Service
-from broker.wire.liveness import Goodbye, RegisterWorker, WorkerHeartbeat
-from broker.wire.login import GetLogin
-from broker.wire.metrics import GetMetrics
-from broker.wire.notifications import ListNotifications
-from broker.wire.policy import GetPolicy
-from broker.wire.remote_workers import ListRemoteWorkers
-from broker.wire.rollover import GetRollover
-from broker.wire.service_page import GetService
-from broker.wire.sharing import GetSharedSettings
-from broker.wire.ssh import GetSSHTrust
-from broker.wire.watchdog import ReportProcesses, RestartProcess
+from broker.wire.monitoring.metrics import GetMetrics
+from broker.wire.monitoring.notifications import ListNotifications
+from broker.wire.monitoring.sharing import GetSharedSettings
+from broker.wire.people.dashboard import ReportDashboardSessions
+from broker.wire.people.login import GetLogin
+from broker.wire.people.ssh import GetSSHTrust
+from broker.wire.processes.liveness import Goodbye, RegisterWorker, WorkerHeartbeat
+from broker.wire.processes.remote_workers import ListRemoteWorkers
+from broker.wire.processes.watchdog import ReportProcesses, RestartProcess
 
 RESTORE_MARKER = b"rehearsal"
 """Stored in place of a `RestoreMarker`. No release starts a CA whose marker it cannot read."""

@@ -26,14 +26,20 @@ from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.subprocess_jobs import run_broker_subcommand
 from broker.server.rules.pki import backup_format
 from broker.server.rules.pki.authority import compute_sha256_fingerprint
-from broker.wire import backup
+from broker.wire.authority.recovery_kit import format_kit_id
 from broker.wire.base import Body
+from broker.wire.cluster import backup
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
-from broker.wire.facts import BackupCreated
 from broker.wire.hostname import truncate_name_with_hash_suffix
 from broker.wire.ids import Hex, Text
-from broker.wire.problems import Action, HealthProblem, Problem, ProblemCode, build_problem
-from broker.wire.recovery_kit import format_kit_id
+from broker.wire.journal.facts import BackupCreated
+from broker.wire.monitoring.problems import (
+    Action,
+    HealthProblem,
+    Problem,
+    ProblemCode,
+    build_problem,
+)
 
 SUFFIX = ".cmbackup"
 HOST_IN_NAME_MAX = 100

@@ -13,8 +13,8 @@ from broker.server.cluster.failover.state import FailoverState
 from broker.server.engine.core.state import CoreState
 from broker.server.engine.core.subsystem import Subsystem
 from broker.server.engine.node.state import NodeState
-from broker.wire.backup_copies import HeldCopy
 from broker.wire.base import Body
+from broker.wire.cluster.backup_copies import HeldCopy
 
 
 class BackupProgress(msgspec.Struct):

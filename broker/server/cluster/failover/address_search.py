@@ -21,8 +21,8 @@ from broker.server.cluster.failover.state import FailoverState
 from broker.server.engine.node import endpoints
 from broker.server.rules.policy.names import make_tls_server_name
 from broker.server.rules.policy.rules import ADDRESSES_MAX
-from broker.wire import mdns_name
-from broker.wire.failover_probes import DiscoveredMDNSService
+from broker.wire.cluster import mdns_name
+from broker.wire.cluster.failover_probes import DiscoveredMDNSService
 from broker.wire.hostname import is_ip_address
 from broker.wire.node import NodeEndpoint
 

@@ -12,8 +12,8 @@ from broker.common.runtime.logs import log
 from broker.common.units import Millis
 from broker.server.cluster.failover import twins
 from broker.server.cluster.failover.state import FailoverState
-from broker.wire.problems import Action, Problem, ProblemCode, build_problem
-from broker.wire.signed_statements import KeyHolderRoleReport
+from broker.wire.cluster.signed_statements import KeyHolderRoleReport
+from broker.wire.monitoring.problems import Action, Problem, ProblemCode, build_problem
 
 
 def record_instance_id(

@@ -10,7 +10,7 @@ from broker.server.authority.signing import trust
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.node.logic.revocations import MEMBER_KIND, make_key
 from broker.server.engine.node.state import NodeState
-from broker.wire.roster import KeyHolder, TrustBundleContents
+from broker.wire.hosts.roster import KeyHolder, TrustBundleContents
 
 LOCAL_KEY = "displaced"
 MACHINES_MAX = 4

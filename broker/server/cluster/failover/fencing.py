@@ -22,13 +22,13 @@ from broker.server.cluster.failover.state import FailoverState
 from broker.server.cluster.failover.takeover import apply_election_effects
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.node.logic.revocations import RememberedRevocations, is_member_revoked
-from broker.server.engine.node.state import Fence, MembershipRejection, NodeState
-from broker.wire.backup import SubmitBundleFetchedAfterRestore
+from broker.server.engine.node.state import MembershipRejection, NodeState, OwnRevocation
+from broker.wire.cluster.backup import SubmitBundleFetchedAfterRestore
+from broker.wire.cluster.failover_probes import PeerProbeResult
 from broker.wire.codec import decode_untagged_struct
 from broker.wire.events import BundleChanged
-from broker.wire.failover_probes import PeerProbeResult
+from broker.wire.hosts.roster import SignedTrustBundle, TrustBundleContents, get_bundle_version
 from broker.wire.reasons import Reason
-from broker.wire.roster import SignedTrustBundle, TrustBundleContents, get_bundle_version
 
 LOCAL_FENCE = "fence"
 ANSWER_LASTS_MS = 30_000
@@ -37,7 +37,7 @@ ANSWER_LASTS_MS = 30_000
 
 def load(node: NodeState) -> None:
     if raw := node.ledger.get_local_value(LOCAL_FENCE):
-        node.set_fence(msgspec.msgpack.decode(raw, type=Fence))
+        node.set_own_revocation(msgspec.msgpack.decode(raw, type=OwnRevocation))
     if (body := read_bundle(node)) is not None:
         node.mesh_view.keep_unstored_bundle(body)
 
@@ -46,7 +46,7 @@ def read_bundle(node: NodeState) -> TrustBundleContents | None:
     """Return the newest trust bundle that revokes this key holder, if it has seen one."""
     if not node.is_proven_revoked:
         return None
-    signed = decode_untagged_struct(node.fence.bundle, SignedTrustBundle)
+    signed = decode_untagged_struct(node.own_revocation.bundle, SignedTrustBundle)
     return decode_untagged_struct(signed.body, TrustBundleContents)
 
 
@@ -58,7 +58,7 @@ def get_bundle_to_serve(
     later = read_bundle(failover.node)
     if later is None or (own is not None and get_bundle_version(own) > get_bundle_version(later)):
         return raw, own
-    return failover.node.fence.bundle, later
+    return failover.node.own_revocation.bundle, later
 
 
 def record_probe(
@@ -74,13 +74,13 @@ def record_probe(
         if node.hold_reason() or not _has_current_certificate(node):
             return  # as after a restore, the rejection may concern an identity that it has given up
         if node.fenced_by in {"", probe.host} and not node.is_proven_revoked:
-            _store(node, batch, Fence(node.membership.member_id, probe.host, rejection))
+            _store(node, batch, OwnRevocation(node.membership.member_id, probe.host, rejection))
         _stop(failover, batch, now_ms)
     elif probe.claim is not None:
         if node.role == "primary":  # a standby learns this from its heartbeats
             node.mesh_view.rejected_by.pop(probe.host, None)
         if node.fenced_by == probe.host and not node.is_proven_revoked:
-            _store(node, batch, Fence())
+            _store(node, batch, OwnRevocation())
 
 
 def record_bundle(
@@ -101,7 +101,7 @@ def record_bundle(
     known = read_bundle(node)
     if known is None or get_bundle_version(body) > get_bundle_version(known):
         rejection = _build_rejection(node, body)
-        _store(node, batch, Fence(own_id, node.fenced_by or source, rejection, raw))
+        _store(node, batch, OwnRevocation(own_id, node.fenced_by or source, rejection, raw))
         node.mesh_view.keep_unstored_bundle(body)
         batch.publish(BundleChanged(body.bundle_sequence))
     if known is None:
@@ -167,11 +167,11 @@ def lift(failover: FailoverState, batch: Batch) -> None:
 
     batch.on_rollback.append(undo)
     view.bundle = read_bundle(node)
-    view.bundle_bytes = node.fence.bundle
+    view.bundle_bytes = node.own_revocation.bundle
     view.unstored_bundle = None
     view.rejected_by.clear()
     failover.successors.clear()
-    _store(node, batch, Fence())
+    _store(node, batch, OwnRevocation())
 
 
 def overrule(failover: FailoverState, batch: Batch) -> None:
@@ -180,7 +180,7 @@ def overrule(failover: FailoverState, batch: Batch) -> None:
     failover.overruled.update((node.fenced_by, *node.get_other_key_holder_endpoints()))
     node.mesh_view.rejected_by.clear()
     node.mesh_view.unstored_bundle = None
-    _store(node, batch, Fence())
+    _store(node, batch, OwnRevocation())
 
 
 def _has_current_certificate(node: NodeState) -> bool:
@@ -188,8 +188,8 @@ def _has_current_certificate(node: NodeState) -> bool:
     return record is not None and record[0].state == "active" and record[1].state != "revoked"
 
 
-def _store(node: NodeState, batch: Batch, fence: Fence) -> None:
-    if fence != node.fence:
-        batch.set_node_local_value(LOCAL_FENCE, msgspec.msgpack.encode(fence))
-        batch.on_rollback.append(partial(node.set_fence, node.fence))
-        node.set_fence(fence)
+def _store(node: NodeState, batch: Batch, own_revocation: OwnRevocation) -> None:
+    if own_revocation != node.own_revocation:
+        batch.set_node_local_value(LOCAL_FENCE, msgspec.msgpack.encode(own_revocation))
+        batch.on_rollback.append(partial(node.set_own_revocation, node.own_revocation))
+        node.set_own_revocation(own_revocation)

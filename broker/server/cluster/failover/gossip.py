@@ -15,7 +15,7 @@ from broker.server.cluster.failover.state import FailoverState, GossipState
 from broker.server.rules.failover_election.inputs import JournalTermAndSequence, PeerObservation
 from broker.server.rules.pki.signed_statements import StatementVerifier, sign_leader_heartbeat
 from broker.server.rules.pki.signed_statements import sign_journal_head as sign_head
-from broker.wire import signed_statements as wire
+from broker.wire.cluster import signed_statements as wire
 
 REJECTION_LOG_INTERVAL_MS = 60_000
 

@@ -24,7 +24,7 @@ from broker.server.engine.core.batch import Batch
 from broker.server.engine.node.state import PendingPrimaryHandover
 from broker.server.rules.failover_election.phases import TransitionReason
 from broker.wire.events import RoleChanged
-from broker.wire.facts import PrimarySteppedDown
+from broker.wire.journal.facts import PrimarySteppedDown
 
 HANDOVER_TIMEOUT_MS = 2_000
 """How long to wait for the successor to fetch the last journal entry.

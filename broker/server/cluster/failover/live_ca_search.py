@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from broker.common.units import Millis
 from broker.wire.base import Body
-from broker.wire.enrollment import PublicMeshInfoReply
+from broker.wire.hosts.enrollment import PublicMeshInfoReply
 from broker.wire.ids import Hex, Host, Text
 from broker.wire.node import NodeEndpoint
 

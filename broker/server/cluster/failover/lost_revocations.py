@@ -9,8 +9,8 @@ from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.node.logic.revocations import RevocationEvidence
 from broker.wire.events import BundleChanged
-from broker.wire.facts_failover import RECOVERED_RULE
-from broker.wire.roster import TrustBundleContents
+from broker.wire.hosts.roster import TrustBundleContents
+from broker.wire.journal.records.failover import RECOVERED_RULE
 
 
 def recover_from_member_bundle(

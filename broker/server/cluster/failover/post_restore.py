@@ -36,14 +36,19 @@ from broker.server.cluster.failover.takeover import promote_to_primary
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.peers import former_primaries, gaps
 from broker.server.rules.failover_election.phases import PromoteEffect
-from broker.wire.backup import ReportInquiryAnswer
+from broker.wire.cluster.backup import ReportInquiryAnswer
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
-from broker.wire.facts import BackupRestored
-from broker.wire.facts_failover import RECOVERED_RULE, RESTORE_CAUSE, ROLLBACK_CAUSE, ROLLBACK_RULE
+from broker.wire.hosts.roster import SignedTrustBundle, TrustBundleContents, get_bundle_version
 from broker.wire.ids import Host
+from broker.wire.journal.facts import BackupRestored
+from broker.wire.journal.records.failover import (
+    RECOVERED_RULE,
+    RESTORE_CAUSE,
+    ROLLBACK_CAUSE,
+    ROLLBACK_RULE,
+)
+from broker.wire.monitoring.problems import Action, Problem, ProblemCode, build_problem
 from broker.wire.node import NodeEndpoint
-from broker.wire.problems import Action, Problem, ProblemCode, build_problem
-from broker.wire.roster import SignedTrustBundle, TrustBundleContents, get_bundle_version
 
 LOCAL_RESTORED = "restored"
 HOSTS_LISTED_MAX = 8

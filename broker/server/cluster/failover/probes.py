@@ -33,13 +33,13 @@ from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
 from broker.server.engine.node import endpoints
 from broker.server.engine.peers import peer_auth
-from broker.wire import failover_probes as wire
-from broker.wire import mdns_name
 from broker.wire.base import Ack
-from broker.wire.failover import NO_DATABASE
+from broker.wire.cluster import failover_probes as wire
+from broker.wire.cluster import mdns_name
+from broker.wire.cluster.failover import NO_DATABASE
+from broker.wire.cluster.signed_statements import CLONES_MAX, KeyHolderRoleReport
+from broker.wire.hosts.roster import AuthenticatedPeer
 from broker.wire.ids import Service
-from broker.wire.roster import AuthenticatedPeer
-from broker.wire.signed_statements import CLONES_MAX, KeyHolderRoleReport
 
 HINTS_MAX = 64
 

@@ -28,14 +28,14 @@ from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
 from broker.server.rules.failover_election.election import Election
 from broker.server.rules.failover_election.phases import Phase
-from broker.wire.events import RoleChanged
-from broker.wire.failover import (
+from broker.wire.cluster.failover import (
     PromoteNode,
     PromotionAnswer,
     StepDown,
     StepDownAnswer,
     get_state_code,
 )
+from broker.wire.events import RoleChanged
 from broker.wire.ids import Service
 
 

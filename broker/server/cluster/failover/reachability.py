@@ -22,10 +22,10 @@ from broker.server.cluster.failover.state import (
     UnreachableKeyHolderReport,
 )
 from broker.server.engine.peers.presence import compute_heartbeat_timeout_s
-from broker.wire.failover_probes import PeerProbeResult
+from broker.wire.cluster.failover_probes import PeerProbeResult
+from broker.wire.cluster.signed_statements import LastMemberContact
 from broker.wire.node import NodeEndpoint
 from broker.wire.reasons import CONNECTION_REFUSED
-from broker.wire.signed_statements import LastMemberContact
 
 UNREACHABLE = "unreachable"
 CALLERS_MAX = 16

@@ -25,8 +25,8 @@ from broker.server.engine.node.state import NodeState
 from broker.server.rules.pki.authority import compute_sha256_fingerprint
 from broker.wire.codec import convert_error_to_reply
 from broker.wire.events import RosterSyncRequested
-from broker.wire.replacement import ServiceSteps
-from broker.wire.roster import TrustBundleContents
+from broker.wire.hosts.replacement import ServiceSteps
+from broker.wire.hosts.roster import TrustBundleContents
 
 RESTORE_HINT = "restore the newest backup on a new machine: certmesh backup restore FILE"
 

@@ -18,19 +18,19 @@ from broker.server.cluster.failover.state import FailoverState
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.node.state import NodeState
 from broker.server.engine.peers import former_primaries, gaps, held_copies
-from broker.server.ledger.gaps import Gap, Head, attach
+from broker.server.ledger.features.gaps import Gap, Head, attach
+from broker.server.ledger.features.reviews import ReviewRow
 from broker.server.ledger.ledger import Ledger
-from broker.server.ledger.reviews import ReviewRow
 from broker.server.rules.failover_election.verdict import UNWITNESSED
-from broker.wire.backup_copies import HeldCopy
-from broker.wire.facts import FailoverPromoted, MergeConflict, MergeConflictReviewed
-from broker.wire.facts_failover import (
+from broker.wire.cluster.backup_copies import HeldCopy
+from broker.wire.cluster.signed_statements import JournalHeadPosition
+from broker.wire.journal.facts import FailoverPromoted, MergeConflict, MergeConflictReviewed
+from broker.wire.journal.records.failover import (
     GAP_ACTOR,
     GAP_RULE,
     RECOVERY_CAUSES,
     ROLLBACK_RULE,
 )
-from broker.wire.signed_statements import JournalHeadPosition
 
 ASSESSED = "; checked for a gap"
 """Ends the evidence of a restore or a rollback, unless its release recorded no gaps."""

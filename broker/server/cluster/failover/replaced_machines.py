@@ -18,11 +18,11 @@ from broker.server.engine.peers import former_primaries
 from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.rows import MemberRow
 from broker.server.rules.policy.rules import ADDRESSES_MAX
-from broker.wire.backup import PostRestoreMemberToQuery, SubmitBundleFetchedAfterRestore
-from broker.wire.facts_failover import RESTORE_CAUSE
+from broker.wire.cluster.backup import PostRestoreMemberToQuery, SubmitBundleFetchedAfterRestore
+from broker.wire.hosts.roster import TrustBundleContents
+from broker.wire.journal.records.failover import RESTORE_CAUSE
+from broker.wire.monitoring.problems import Action, Problem, ProblemCode, build_problem
 from broker.wire.node import NodeEndpoint
-from broker.wire.problems import Action, Problem, ProblemCode, build_problem
-from broker.wire.roster import TrustBundleContents
 
 MACHINES_MAX = 4
 MEMBERS_SCANNED_MAX = 200

@@ -28,7 +28,7 @@ from broker.server.engine.core.logic.lockout import get_source_lockout_key
 from broker.server.engine.core.logic.write_limits import RateQuota
 from broker.server.engine.node.state import NodeState
 from broker.server.rules.failover_election.phases import Phase
-from broker.wire.backup import (
+from broker.wire.cluster.backup import (
     OFFER_BYTES_MAX,
     OfferTrustBundle,
     PostRestoreBundleQueryPlan,
@@ -36,8 +36,8 @@ from broker.wire.backup import (
     SubmitBundleFetchedAfterRestore,
 )
 from broker.wire.events import RosterSyncRequested
+from broker.wire.hosts.roster import TrustBundleContents
 from broker.wire.node import NodeEndpoint
-from broker.wire.roster import TrustBundleContents
 
 FAST_PERIOD_MS = 10_000
 SLOW_PERIOD_MS = 60_000

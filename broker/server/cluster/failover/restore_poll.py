@@ -20,7 +20,7 @@ import msgspec
 from broker.common.units import Millis
 from broker.server.cluster.failover.live_ca_search import LiveCA, LiveCASearch
 from broker.server.engine.node.logic.revocations import RevocationEvidence
-from broker.wire.roster import TrustBundleContents
+from broker.wire.hosts.roster import TrustBundleContents
 
 POLL_ATTEMPTS = 3
 POLL_RETRY_MS = 5_000

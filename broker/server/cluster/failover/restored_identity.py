@@ -22,8 +22,8 @@ from broker.server.engine.node.logic.revocations import (
     make_reclaim_id,
 )
 from broker.server.engine.node.membership import write_membership
-from broker.wire.facts import RESTORE_METHOD, MemberJoined, MemberRevoked
 from broker.wire.ids import Hex
+from broker.wire.journal.facts import RESTORE_METHOD, MemberJoined, MemberRevoked
 
 ACTOR = "restore"
 

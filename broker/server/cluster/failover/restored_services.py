@@ -12,12 +12,12 @@ from broker.server.cluster.failover.restored_identity import ACTOR
 from broker.server.cluster.failover.state import FailoverState
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.node.logic.revocations import MEMBER_KIND, make_key
+from broker.server.ledger.features.reviews import ReviewRow
 from broker.server.ledger.ledger import Ledger
-from broker.server.ledger.reviews import ReviewRow
-from broker.wire.facts import MergeConflict, MergeConflictReviewed
-from broker.wire.facts_failover import RESTORED_SERVICE_RULE
-from broker.wire.problems import Action, Problem, ProblemCode, build_problem
-from broker.wire.replacement import ReplacementStep, ServiceSteps, format_step
+from broker.wire.hosts.replacement import ReplacementStep, ServiceSteps, format_step
+from broker.wire.journal.facts import MergeConflict, MergeConflictReviewed
+from broker.wire.journal.records.failover import RESTORED_SERVICE_RULE
+from broker.wire.monitoring.problems import Action, Problem, ProblemCode, build_problem
 
 SERVICES_LISTED_MAX = 5
 REVIEWS_SCANNED_MAX = 500

@@ -35,7 +35,7 @@ from broker.server.rules.failover_election.phases import Phase, PhaseChangedEffe
 from broker.server.rules.failover_election.standby_progress import StandbyProgressTracker
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.events import CALockStateChanged, RoleChanged, RosterSyncRequested
-from broker.wire.work import RenewMember, RequestApproval
+from broker.wire.processes.work import RenewMember, RequestApproval
 
 
 def can_be_replaced_as_primary(failover: FailoverState) -> bool:

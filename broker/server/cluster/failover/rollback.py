@@ -26,9 +26,9 @@ from broker.server.cluster.failover.takeover import (
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.node.logic.revocations import MEMBER_KIND, make_key
 from broker.server.rules.failover_election.inputs import PeerObservation
+from broker.wire.cluster.signed_statements import JournalHeadPosition, SignedStatementGossip
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.events import RosterSyncRequested
-from broker.wire.signed_statements import JournalHeadPosition, SignedStatementGossip
 
 
 def recover_if_peer_saw_lost_journal_head(

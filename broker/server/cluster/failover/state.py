@@ -22,16 +22,16 @@ from broker.server.rules.failover_election.inputs import (
     PersistedElectionState,
 )
 from broker.server.rules.pki.signed_statements import StatementVerifier
-from broker.wire import signed_statements
-from broker.wire.backup import PostRestoreMemberToQuery
 from broker.wire.base import Body
-from broker.wire.failover_probes import SlotReport
+from broker.wire.cluster import signed_statements
+from broker.wire.cluster.backup import PostRestoreMemberToQuery
+from broker.wire.cluster.failover_probes import SlotReport
+from broker.wire.cluster.reclaim import ReclaimView
+from broker.wire.hosts.replacement import ServiceSteps
 from broker.wire.ids import Hex, Host, Sequence, Term, UnixSeconds
-from broker.wire.notifications import NotifiedAlert
-from broker.wire.problems import HealthProblems
-from broker.wire.reclaim import ReclaimView
-from broker.wire.replacement import ServiceSteps
-from broker.wire.sharing import FeatureReport
+from broker.wire.monitoring.notifications import NotifiedAlert
+from broker.wire.monitoring.problems import HealthProblems
+from broker.wire.monitoring.sharing import FeatureReport
 
 
 class GossipState(msgspec.Struct):

@@ -31,11 +31,11 @@ from broker.server.rules.failover_election import phases
 from broker.server.rules.failover_election.election import Election
 from broker.server.rules.failover_election.inputs import PeerObservation
 from broker.server.rules.failover_election.lease_election import LeasedElection, LeaseStatus
-from broker.wire import facts
+from broker.wire.cluster.replication import JournalPosition
+from broker.wire.cluster.signed_statements import KeyHolderRoleReport, SignedStatementGossip
 from broker.wire.events import BundleChanged, CALockStateChanged, WorkAvailable
 from broker.wire.ids import Service
-from broker.wire.replication import JournalPosition
-from broker.wire.signed_statements import KeyHolderRoleReport, SignedStatementGossip
+from broker.wire.journal import facts
 
 
 def renew_or_read_leader_lease_if_due(

@@ -22,8 +22,8 @@ from broker.server.engine.node import addresses, endpoints
 from broker.server.engine.node.state import NodeState
 from broker.server.rules.failover_election.phases import Phase
 from broker.wire.hostname import is_ip_address
+from broker.wire.hosts.roster import TrustBundleContents
 from broker.wire.node import NodeEndpoint
-from broker.wire.roster import TrustBundleContents
 
 LOCATIONS_MAX = 8
 PERIOD_MS = 30_000

@@ -12,7 +12,7 @@ from broker.common.errors import LedgerDamagedError
 from broker.common.runtime.files import write_atomic
 from broker.common.runtime.paths import Paths
 from broker.common.units import Millis
-from broker.wire.twins import TwinReport
+from broker.wire.cluster.twins import TwinReport
 
 CONTACT_TIMEOUT_MS = 60_000
 

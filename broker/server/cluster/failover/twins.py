@@ -38,14 +38,14 @@ from broker.server.engine.node.logic.revocations import RevocationEvidence
 from broker.server.engine.peers import peer_auth
 from broker.server.rules.failover_election import twin_precedence
 from broker.server.rules.failover_election.phases import PromoteEffect
-from broker.wire import twins as wire
 from broker.wire.base import Ack
+from broker.wire.cluster import twins as wire
+from broker.wire.cluster.failover import PromoteNode, PromotionAnswer
 from broker.wire.events import BundleChanged, RoleChanged
-from broker.wire.facts_failover import TWIN_CAUSE
-from broker.wire.failover import PromoteNode, PromotionAnswer
+from broker.wire.hosts.roster import AuthenticatedPeer
 from broker.wire.ids import Service
-from broker.wire.revocation_reports import PROOF_BYTES_MAX
-from broker.wire.roster import AuthenticatedPeer
+from broker.wire.journal.records.failover import TWIN_CAUSE
+from broker.wire.revocation.reports import PROOF_BYTES_MAX
 
 
 def get_hold(failover: FailoverState) -> Hold | None:

@@ -11,9 +11,9 @@ from broker.server.authority.revocation import record as revocation
 from broker.server.authority.revocation.reviews import open_merge_conflict_review
 from broker.server.engine.core.batch import Batch
 from broker.server.ledger.ledger import Ledger
-from broker.server.ledger.split_brain_merge_queries import HistoryRecord
-from broker.wire import facts
-from broker.wire.access import CREDENTIAL_KINDS, AccessKind
+from broker.server.ledger.queries.split_brain_merge import HistoryRecord
+from broker.wire.journal import facts
+from broker.wire.people.access import CREDENTIAL_KINDS, AccessKind
 
 
 def open_for_missed_access(
@@ -26,8 +26,8 @@ def open_for_missed_access(
     for ending, person, credential in _iter_remaining(ledger, batch.now):
         missed = [one for one in _iter_grants(ledger, credential) if are_concurrent(one, ending)]
         if missed:
-            granted = min(one.stamp for one in missed)
-            ended = ending.stamp
+            granted = min(one.logical_time for one in missed)
+            ended = ending.logical_time
             sides = (
                 facts.ConflictSide(granted.node, granted.at, value=credential.kind.value),
                 facts.ConflictSide(ended.node, ended.at, value=person),

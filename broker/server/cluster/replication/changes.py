@@ -8,7 +8,7 @@ from broker.server.cluster.replication.state import ReplicationState
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
-from broker.wire.forwarding import CheckReplication, ReplicationVerdict
+from broker.wire.cluster.forwarding import CheckReplication, ReplicationVerdict
 from broker.wire.ids import Service
 
 

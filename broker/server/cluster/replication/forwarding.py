@@ -21,11 +21,11 @@ from broker.server.engine.core.handler import RequestHandler, find_declared_hand
 from broker.server.engine.peers import peer_auth, standby_levels
 from broker.server.ledger.rows import MemberRow
 from broker.wire import codec
-from broker.wire import forwarding as wire
 from broker.wire.base import Ack, ErrorReply, Request
-from broker.wire.fact_levels import OWNERS_LEVEL
-from broker.wire.facts import RequestForwarded
+from broker.wire.cluster import forwarding as wire
 from broker.wire.ids import Service
+from broker.wire.journal.fact_levels import OWNERS_LEVEL
+from broker.wire.journal.facts import RequestForwarded
 from broker.wire.reasons import Reason
 
 

@@ -23,7 +23,7 @@ from broker.server.authority.revocation.reviews import open_merge_conflict_revie
 from broker.server.engine.core.batch import Batch
 from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.rows import GuestRow, MemberRow, MeshRow
-from broker.wire import facts
+from broker.wire.journal import facts
 
 Conflict = tuple[name_registry.NameClaim, name_registry.NameClaim]
 

@@ -30,18 +30,18 @@ from broker.server.engine.core.caller import DEFERRED, Caller, DeferredReply
 from broker.server.engine.core.handler import handler
 from broker.server.engine.node.state import NodeState
 from broker.server.engine.peers import peer_auth
-from broker.server.ledger.journal_pages import (
+from broker.server.ledger.journal.pages import (
     build_rows_from_replicated_entries,
     get_journal_position,
 )
 from broker.server.ledger.rows import JournalRow
 from broker.server.rules.failover_election.phases import PromoteEffect
 from broker.server.rules.pki import key_transfer
-from broker.wire import replication as wire
 from broker.wire.base import Ack
+from broker.wire.cluster import replication as wire
 from broker.wire.events import BundleChanged, RosterChanged
-from broker.wire.facts import MergeConflict, RecordMergedFromFormerPrimary
 from broker.wire.ids import Service
+from broker.wire.journal.facts import MergeConflict, RecordMergedFromFormerPrimary
 from broker.wire.node import NodeEndpoint
 
 RESUBMIT_DELAY_MS = 5_000

@@ -6,8 +6,8 @@ ever received a key therefore counts as having every CA that was created before 
 
 from broker.server.cluster.replication.logic import merge
 from broker.server.ledger.ledger import Ledger
+from broker.server.ledger.queries.split_brain_merge import HistoryRecord
 from broker.server.ledger.rows import MemberRow
-from broker.server.ledger.split_brain_merge_queries import HistoryRecord
 
 
 def has_trusted_key(ledger: Ledger, member: MemberRow) -> bool:
@@ -29,11 +29,11 @@ def could_fetch(ledger: Ledger, holder: MemberRow, pin: str) -> bool:
     if end is None or rollover is None:
         return True
     start = ledger.get_history_record(rollover.sequence)
-    if start.stamp == start.local_stamp:
-        return rollover.sequence < end.local_stamp.sequence
+    if start.logical_time == start.local_logical_time:
+        return rollover.sequence < end.local_logical_time.sequence
     # The other side of a partition created this CA, and may not have known of the removal.
     terms = ledger.list_promotion_timestamps()
-    return not merge.was_in_journal_when_written(start.stamp, end.stamp, terms)
+    return not merge.was_in_journal_when_written(start.logical_time, end.logical_time, terms)
 
 
 def find_end(ledger: Ledger, holder: MemberRow) -> HistoryRecord | None:

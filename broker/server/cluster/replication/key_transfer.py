@@ -28,9 +28,9 @@ from broker.server.ledger.rows import MemberRow
 from broker.server.rules.pki import key_transfer, seal
 from broker.server.rules.pki.authority import compute_sha256_fingerprint, pem_to_der
 from broker.wire.base import Ack
+from broker.wire.cluster.replication import EncryptedCAKeyPackage, FetchCAKey, InstallCAKey
 from broker.wire.events import CALockStateChanged
 from broker.wire.ids import Service
-from broker.wire.replication import EncryptedCAKeyPackage, FetchCAKey, InstallCAKey
 
 AWAITING_ROW_HINT = "no action needed: this host retries after replicating the next rows"
 

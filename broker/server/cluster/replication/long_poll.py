@@ -9,16 +9,16 @@ from broker.common.units import Millis, UnixSeconds
 from broker.server.cluster.failover.gossip import sign_journal_head
 from broker.server.cluster.replication.logic.pages import compress_journal_page
 from broker.server.cluster.replication.state import JournalLongPoll, ReplicationState
-from broker.server.ledger.journal_pages import convert_row_to_replicated_entry
-from broker.wire.codec import convert_error_to_reply
-from broker.wire.replication import (
+from broker.server.ledger.journal.pages import convert_row_to_replicated_entry
+from broker.wire.cluster.replication import (
     PAGE_BYTES_MAX,
     JournalPage,
     JournalPageReply,
     JournalPosition,
     Locator,
 )
-from broker.wire.signed_statements import JournalHeadPosition
+from broker.wire.cluster.signed_statements import JournalHeadPosition
+from broker.wire.codec import convert_error_to_reply
 
 POLLS_MAX = 64
 

@@ -17,12 +17,13 @@ from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
 from broker.server.engine.peers import gaps
+from broker.server.ledger.features.reviews import ReviewRow
 from broker.server.ledger.ledger import Ledger
-from broker.server.ledger.reviews import ReviewRow
-from broker.wire import failover
 from broker.wire.base import Ack
-from broker.wire.facts import ConflictSide, MergeConflictReviewed
-from broker.wire.facts_failover import (
+from broker.wire.cluster import failover
+from broker.wire.ids import Service
+from broker.wire.journal.facts import ConflictSide, MergeConflictReviewed
+from broker.wire.journal.records.failover import (
     GAP_RULE,
     GAP_RULES,
     RECOVERED_RULE,
@@ -30,8 +31,7 @@ from broker.wire.facts_failover import (
     ROLLBACK_RULE,
     THEFT_RULES,
 )
-from broker.wire.ids import Service
-from broker.wire.problems import Action, Problem, ProblemCode, build_problem
+from broker.wire.monitoring.problems import Action, Problem, ProblemCode, build_problem
 
 REVIEWS_MAX = 500
 

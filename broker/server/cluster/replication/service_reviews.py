@@ -4,9 +4,9 @@ import shlex
 
 from broker.server.authority.names import guest_text
 from broker.server.cluster.replication.logic.conflict_messages import ConflictText
+from broker.server.ledger.features.reviews import ReviewRow
 from broker.server.ledger.ledger import Ledger
-from broker.server.ledger.reviews import ReviewRow
-from broker.wire.failover import MergeConflictSideView
+from broker.wire.cluster.failover import MergeConflictSideView
 
 NAMESAKES_MAX = 64
 

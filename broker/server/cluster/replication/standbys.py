@@ -16,10 +16,7 @@ from broker.server.engine.peers import standby_levels
 from broker.server.engine.peers.peer_auth import authorize_member
 from broker.server.ledger.rows import MemberRow
 from broker.wire.base import Ack, Body
-from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
-from broker.wire.events import BundleChanged, RoleChanged, RosterSyncRequested
-from broker.wire.facts import StandbyNominated, StandbyReady, StandbyRemoved
-from broker.wire.failover import (
+from broker.wire.cluster.failover import (
     LatestDrillResult,
     ListStandbys,
     NominateStandby,
@@ -30,10 +27,13 @@ from broker.wire.failover import (
     TriggerRosterSync,
     get_state_code,
 )
+from broker.wire.cluster.replication import ReportStandbyReady
+from broker.wire.cluster.signed_statements import KeyHolderRoleReport
+from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
+from broker.wire.events import BundleChanged, RoleChanged, RosterSyncRequested
 from broker.wire.ids import Service
+from broker.wire.journal.facts import StandbyNominated, StandbyReady, StandbyRemoved
 from broker.wire.reasons import CONNECTION_REFUSED, Reason
-from broker.wire.replication import ReportStandbyReady
-from broker.wire.signed_statements import KeyHolderRoleReport
 
 LOCAL_DRILLS = "drills"
 

@@ -16,8 +16,8 @@ from broker.server.engine.core.subsystem import Subsystem
 from broker.server.engine.node.state import NodeState
 from broker.server.rules.pki.key_transfer import EphemeralTransferKeyPair
 from broker.wire.base import Request
-from broker.wire.replication import Locator, UnreplicatedJournalEntry
-from broker.wire.sharing import FailoverGap
+from broker.wire.cluster.replication import Locator, UnreplicatedJournalEntry
+from broker.wire.monitoring.sharing import FailoverGap
 
 
 class JournalLongPoll(msgspec.Struct, frozen=True):

@@ -15,12 +15,12 @@ from broker.server.authority.revocation.record import RECOVERY_ACTOR
 from broker.server.cluster.replication import key_custody
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.node.state import NodeState
+from broker.server.ledger.features.thefts import TheftRow, build_record
 from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.rows import MemberRow
-from broker.server.ledger.thefts import TheftRow, build_record
-from broker.wire.facts import MergeConflictReviewed
-from broker.wire.facts_revocation import is_theft
 from broker.wire.ids import CAKeyCustody
+from broker.wire.journal.facts import MergeConflictReviewed
+from broker.wire.journal.records.revocation import is_theft
 
 
 class Step(StrEnum):

@@ -17,10 +17,12 @@ from broker.server.cluster.replication.guest_conflicts import resolve_guest_conf
 from broker.server.cluster.replication.logic import conflict_resolution
 from broker.server.cluster.replication.state import ReplicationState
 from broker.server.engine.core.batch import Batch
-from broker.server.ledger.journal_pages import convert_row_to_replicated_entry
+from broker.server.ledger.journal.pages import convert_row_to_replicated_entry
 from broker.server.ledger.rows import JournalRow
+from broker.wire.authority.recovery_kit import format_kit_id
+from broker.wire.cluster.replication import UnreplicatedEntryBatch, UnreplicatedJournalEntry
 from broker.wire.events import BundleChanged
-from broker.wire.facts import (
+from broker.wire.journal.facts import (
     AnyFact,
     ConflictSide,
     KitReplaced,
@@ -28,8 +30,6 @@ from broker.wire.facts import (
     MergeConflict,
     PolicyChanged,
 )
-from broker.wire.recovery_kit import format_kit_id
-from broker.wire.replication import UnreplicatedEntryBatch, UnreplicatedJournalEntry
 
 ACTOR = "failover"
 LOG_INTERVAL_MS = 3_600_000

@@ -20,15 +20,15 @@ from broker.server.authority.revocation.reviews import (
 from broker.server.cluster.replication import access_reviews
 from broker.server.cluster.replication.logic.merge import was_in_journal_when_written
 from broker.server.engine.core.batch import Batch
-from broker.server.ledger import dashboard_grants
-from broker.server.ledger.inventory import InventoryRow
+from broker.server.ledger.features import dashboard_grants
+from broker.server.ledger.features.reusable_invites import ReusableInviteRow
 from broker.server.ledger.ledger import Ledger
-from broker.server.ledger.reusable_invites import ReusableInviteRow
+from broker.server.ledger.queries.inventory import InventoryRow
+from broker.server.ledger.queries.split_brain_merge import HistoryRecord
 from broker.server.ledger.rows import GuestRow, MeshRow
-from broker.server.ledger.split_brain_merge_queries import HistoryRecord
-from broker.wire import facts
-from broker.wire.guests import is_name_within_domains
-from broker.wire.stamp import LogicalTimestamp
+from broker.wire.certificates.guests import is_name_within_domains
+from broker.wire.journal import facts
+from broker.wire.journal.logical_timestamps import LogicalTimestamp
 
 _GUEST_GRANTS = (facts.GuestCreated, facts.GuestNamesChanged)
 _TOKEN_CHANGES = (facts.APITokenCreated, facts.TokenRevoked)
@@ -69,8 +69,8 @@ class _History(msgspec.Struct, frozen=True):
 
     def had_seen(self, record: HistoryRecord, other: HistoryRecord) -> bool:
         return any(
-            was_in_journal_when_written(record.stamp, stamp, self.terms)
-            for stamp in (other.stamp, other.local_stamp)
+            was_in_journal_when_written(record.logical_time, logical_time, self.terms)
+            for logical_time in (other.logical_time, other.local_logical_time)
         )
 
     def are_concurrent(self, one: HistoryRecord, other: HistoryRecord) -> bool:
@@ -216,7 +216,7 @@ def _reapply_overwritten_guest_name_removals(
                 _make_conflict_side(changes[-1].record, guest.label),
                 _make_conflict_side(change.record, value),
             )
-            identity = (change.record.stamp.sort_key,)
+            identity = (change.record.logical_time.sort_key,)
             open_merge_conflict_review(
                 history.ledger, batch, "grant", guest.label, sides, identity, actor
             )
@@ -320,7 +320,8 @@ def _revoke_unseen_tokens(history: _History, batch: Batch, name: str, actor: str
             isinstance(token, facts.APITokenCreated)
             and token.token_id in active
             and any(
-                history.are_concurrent(record, one) and record.stamp.at <= one.stamp.at
+                history.are_concurrent(record, one)
+                and record.logical_time.at <= one.logical_time.at
                 for one in revocations
             )
         ):
@@ -358,4 +359,4 @@ def _find_domain_grant(history: _History, guest: GuestRow, domain: str) -> Histo
 
 
 def _make_conflict_side(record: HistoryRecord, value: str) -> facts.ConflictSide:
-    return facts.ConflictSide(record.stamp.node, record.stamp.at, value=value)
+    return facts.ConflictSide(record.logical_time.node, record.logical_time.at, value=value)

@@ -16,10 +16,10 @@ from broker.common.units import UnixSeconds
 from broker.server.engine.core.caller import Caller
 from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.rows import JournalRow
-from broker.wire.facts import AnyFact, RequestForwarded
+from broker.wire.cluster.replication import JournalPosition
+from broker.wire.hosts.roster import TrustBundleContents
+from broker.wire.journal.facts import AnyFact, RequestForwarded
 from broker.wire.messages import AnyEvent
-from broker.wire.replication import JournalPosition
-from broker.wire.roster import TrustBundleContents
 
 
 class WriteDeferredError(Exception):

@@ -23,10 +23,10 @@ from broker.server.engine.core.storage_health import record_storage_failure
 from broker.server.ledger.rows import JournalRow
 from broker.wire import codec as wire
 from broker.wire.base import ErrorReply, Request
+from broker.wire.cluster.forwarding import ForwardedReply
 from broker.wire.events import RosterChanged
-from broker.wire.facts import AnyFact
-from broker.wire.forwarding import ForwardedReply
 from broker.wire.ids import Service
+from broker.wire.journal.facts import AnyFact
 from broker.wire.messages import AnyEvent, AnyReply, ReplyEnvelope
 
 REQUEST_ID_BYTES = 16

@@ -8,10 +8,10 @@ from typing import Any, NamedTuple, TypeVar, get_args
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller, DeferredReply
 from broker.wire import api
+from broker.wire.authority.key_slots import AddKeySlot, RemoveKeySlot
 from broker.wire.base import Request
-from broker.wire.failover import PromoteNode
+from broker.wire.cluster.failover import PromoteNode
 from broker.wire.ids import Service
-from broker.wire.key_slots import AddKeySlot, RemoveKeySlot
 from broker.wire.messages import AnyReply
 
 F = TypeVar("F", bound=Callable[[Any, Batch, Caller, Any], AnyReply | DeferredReply])

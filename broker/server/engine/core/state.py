@@ -13,7 +13,7 @@ from broker.server.engine.core.logic.lockout import FailedAttemptLimiter
 from broker.server.engine.core.logic.write_limits import JournalWriteLimiter
 from broker.server.engine.core.subsystem import Subsystem
 from broker.wire.messages import AnyReply
-from broker.wire.metrics import Metric
+from broker.wire.monitoring.metrics import Metric
 
 CHANGES_MAX = 1024
 

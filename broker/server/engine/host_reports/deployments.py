@@ -12,8 +12,13 @@ from msgspec.structs import replace
 
 from broker.common.text import truncate
 from broker.wire.base import Body
-from broker.wire.deployments import REPORTS_BYTES_MAX, DeploymentReport, HostReport, SourceReport
-from broker.wire.fact_levels import CURRENT_LEVEL
+from broker.wire.certificates.deployments import (
+    REPORTS_BYTES_MAX,
+    DeploymentReport,
+    HostReport,
+    SourceReport,
+)
+from broker.wire.journal.fact_levels import CURRENT_LEVEL
 
 TEXT_LENGTH_LIMITS = (1024, 256, 64, 16)
 DIGEST_BYTES = 8

@@ -2,7 +2,7 @@
 
 import msgspec
 
-from broker.wire.facts import MemberDutiesChanged
+from broker.wire.journal.facts import MemberDutiesChanged
 
 
 class DutyIndex(msgspec.Struct):

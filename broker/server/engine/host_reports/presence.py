@@ -9,10 +9,10 @@ import msgspec
 from msgspec.structs import replace
 
 from broker.common.units import UnixSeconds
-from broker.wire.backup_copies import CopyReport
 from broker.wire.base import Body
+from broker.wire.cluster.backup_copies import CopyReport
 from broker.wire.ids import Hex, ServedState
-from broker.wire.ssh_trust import SSHHostReport
+from broker.wire.people.ssh_trust import SSHHostReport
 
 SKEW_SAMPLES_MAX = 64
 SKEW_SAMPLES_MIN = 3

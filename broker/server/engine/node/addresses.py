@@ -19,7 +19,7 @@ from broker.server.engine.node.endpoints import build_local_endpoint, get_mesh_d
 from broker.server.engine.node.logic.advertised_addresses import choose_advertised_addresses
 from broker.server.engine.node.membership import write_membership
 from broker.server.engine.node.state import NodeState
-from broker.wire.facts import MemberEndpointOrKeyChanged
+from broker.wire.journal.facts import MemberEndpointOrKeyChanged
 
 ACTOR = "broker"
 LOCAL_ADDRESSES = "addresses"

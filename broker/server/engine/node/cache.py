@@ -9,8 +9,8 @@ import msgspec
 from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.rows import MeshRow, RolloverRow
 from broker.server.rules.pki.cross_sign import find_earliest_not_after
+from broker.wire.hosts.roster import KeyHolder
 from broker.wire.node import Membership
-from broker.wire.roster import KeyHolder
 
 T = TypeVar("T")
 

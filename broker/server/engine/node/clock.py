@@ -8,7 +8,7 @@ from broker.common.units import Millis, UnixSeconds
 from broker.server.engine.core.caller import Moment
 from broker.server.engine.node.logic import clock
 from broker.server.engine.node.state import NodeState
-from broker.wire.problems import Action, Problem, ProblemCode, build_problem
+from broker.wire.monitoring.problems import Action, Problem, ProblemCode, build_problem
 
 LOG_INTERVAL_MS = 600_000
 CLOCK_HINT = (

@@ -34,10 +34,11 @@ from broker.common.runtime.logs import log
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
 from broker.server.engine.node.membership import read_from_file_or_ledger
-from broker.server.ledger import audit, schema
+from broker.server.ledger import schema
 from broker.server.ledger.backend import Connection
 from broker.server.ledger.copying import copy_ledger_to_sqlite_file
-from broker.server.ledger.journal import verify_hash_chain
+from broker.server.ledger.journal import audit
+from broker.server.ledger.journal.chain import verify_hash_chain
 from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.postgres.dsn import PostgresTarget
 from broker.server.ledger.rows import JournalHead

@@ -24,14 +24,14 @@ from broker.server.rules.failover_election.clone_detection import CloneDetector
 from broker.server.rules.failover_election.election import Election
 from broker.server.rules.failover_election.inputs import ElectionInputs, JournalTermAndSequence
 from broker.server.rules.failover_election.standby_progress import StandbyProgressTracker
-from broker.wire.backup_copies import CopyReport
 from broker.wire.base import with_schema_name
-from broker.wire.failover import get_state_code
-from broker.wire.failover_probes import DiscoveredMDNSService, PeerProbeResult
+from broker.wire.cluster.backup_copies import CopyReport
+from broker.wire.cluster.failover import get_state_code
+from broker.wire.cluster.failover_probes import DiscoveredMDNSService, PeerProbeResult
+from broker.wire.hosts.roster import KeyHolder, TrustBundleContents, get_bundle_version
 from broker.wire.ids import Role, UnixSeconds
 from broker.wire.node import Membership, NodeEndpoint
 from broker.wire.reasons import Reason
-from broker.wire.roster import KeyHolder, TrustBundleContents, get_bundle_version
 
 UNFINISHED_RECOVERIES_MAX = 8
 CLONE_TRACKING_HOSTS_MAX = 10_000
@@ -57,7 +57,7 @@ class AlertDelegationToPrimary(NamedTuple):
 
 
 @with_schema_name("MeshView")
-class Fence(msgspec.Struct, frozen=True):
+class OwnRevocation(msgspec.Struct, frozen=True):
     """`host` reports that `member_id` is revoked. A rejoin gives this node another ID.
 
     `bundle` is the newest signed trust bundle that proves it, if this node has seen one.
@@ -164,7 +164,7 @@ class NodeState(Subsystem):
         hold_reason: Callback that returns why this node must not be the primary yet, or "".
         explain_twin_search: Callback that returns why a starting primary waits for a possible
             copy of itself, or ""; see `cluster.failover.twin_search`.
-        fence: See `cluster.failover.fencing`.
+        own_revocation: See `cluster.failover.fencing`.
         is_asking_members: Whether this primary waits for the members' word that it was not
             replaced; see `cluster.failover.replacement_poll`.
         own_copies: The backup copies that this node reports in its heartbeats.
@@ -193,7 +193,7 @@ class NodeState(Subsystem):
     is_ca_unlocked: Callable[[], bool] = lambda: False
     hold_reason: Callable[[], str] = str
     explain_twin_search: Callable[[], str] = str
-    fence: Fence = Fence()
+    own_revocation: OwnRevocation = OwnRevocation()
     is_asking_members: bool = False
     own_copies: CopyReport | None = None
     unknown_peers: dict[str, tuple[str, UnixSeconds]] = msgspec.field(default_factory=dict)
@@ -239,23 +239,29 @@ class NodeState(Subsystem):
 
     @property
     def fenced_by(self) -> str:
-        is_own = self.membership is not None and self.membership.member_id == self.fence.member_id
-        return self.fence.host if is_own else ""
+        is_own = (
+            self.membership is not None
+            and self.membership.member_id == self.own_revocation.member_id
+        )
+        return self.own_revocation.host if is_own else ""
 
     @property
     def is_proven_revoked(self) -> bool:
         """Whether this key holder has seen a signed trust bundle that revokes it."""
-        return bool(self.fenced_by and self.fence.bundle)
+        return bool(self.fenced_by and self.own_revocation.bundle)
 
     @property
     def is_replaced(self) -> bool:
         """Whether that bundle gives this node's name to another key holder, as a restore does."""
-        return self.is_proven_revoked and self.fence.rejection.reason == Reason.MEMBER_NAME_TAKEN
+        return (
+            self.is_proven_revoked
+            and self.own_revocation.rejection.reason == Reason.MEMBER_NAME_TAKEN
+        )
 
     def explain_fence(self) -> str:
         """Return why this node must no longer act as the CA, or ""."""
         if self.is_proven_revoked:
-            return self.fence.rejection.detail
+            return self.own_revocation.rejection.detail
         return self.fenced_by and f"{self.fenced_by} reports that {self.host} was revoked"
 
     def set_initial_membership_and_term(self, membership: Membership) -> None:
@@ -272,8 +278,8 @@ class NodeState(Subsystem):
     def set_own_certificate(self, certificate: LocalCertificateState) -> None:
         self.own_certificate = certificate
 
-    def set_fence(self, fence: Fence) -> None:
-        self.fence = fence
+    def set_own_revocation(self, own_revocation: OwnRevocation) -> None:
+        self.own_revocation = own_revocation
 
     def set_asking_members(self, *, is_asking: bool) -> None:
         self.is_asking_members = is_asking
@@ -484,10 +490,10 @@ class NodeState(Subsystem):
 
     def get_membership_rejection(self) -> MembershipRejection:
         if self.is_proven_revoked:
-            return self.fence.rejection
+            return self.own_revocation.rejection
         rejections = self.mesh_view.rejected_by
         leader = self.get_remote_primary_endpoint()
-        remembered = self.fence.rejection if self.fenced_by else MembershipRejection()
+        remembered = self.own_revocation.rejection if self.fenced_by else MembershipRejection()
         # If the primary is gone, another key holder may have been restored in its place.
         if leader is None or self.mesh_view.is_lost(leader.host):
             remembered = next(iter(rejections.values()), remembered)

@@ -13,8 +13,8 @@ from broker.common.runtime.logs import log
 from broker.common.units import Millis
 from broker.server.engine.node.state import NodeState
 from broker.server.ledger.rows import MemberRow
-from broker.wire.problems import Action, Problem, ProblemCode, build_problem
-from broker.wire.roster import AuthenticatedPeer
+from broker.wire.hosts.roster import AuthenticatedPeer
+from broker.wire.monitoring.problems import Action, Problem, ProblemCode, build_problem
 
 SEPARATE_CLONE_HINT = (
     "certmesh invite create {host}-2, on the primary, then on the copy: "

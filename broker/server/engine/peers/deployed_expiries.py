@@ -9,9 +9,9 @@ from typing import NamedTuple
 
 from broker.common.units import UnixSeconds
 from broker.server.engine.host_reports.deployments import DeploymentTable
-from broker.server.ledger.inventory import CertificateFilter
 from broker.server.ledger.ledger import Ledger
-from broker.wire.inventory import HolderKind
+from broker.server.ledger.queries.inventory import CertificateFilter
+from broker.wire.certificates.inventory import HolderKind
 
 UNREPORTED_MAX = 256
 """Limit on the issued certificates that are checked for a missing report, earliest expiry first."""

@@ -15,10 +15,10 @@ from broker.server.engine.core.batch import Batch
 from broker.server.engine.host_reports import deployments
 from broker.server.engine.node.state import NodeState
 from broker.server.engine.peers import service_lifetimes
-from broker.server.ledger.inventory import NO_LIMIT, CertificateFilter
 from broker.server.ledger.ledger import Ledger
+from broker.server.ledger.queries.inventory import NO_LIMIT, CertificateFilter
 from broker.server.ledger.rows import GuestRow
-from broker.wire.deployments import (
+from broker.wire.certificates.deployments import (
     PROBLEM_STATES,
     DeploymentExchange,
     DeploymentReport,
@@ -26,9 +26,9 @@ from broker.wire.deployments import (
     is_service_down,
     judge_report,
 )
+from broker.wire.certificates.inventory import HolderKind
 from broker.wire.events import DeploymentsChanged
-from broker.wire.fact_levels import CURRENT_LEVEL
-from broker.wire.inventory import HolderKind
+from broker.wire.journal.fact_levels import CURRENT_LEVEL
 
 LOCAL_PREFIX = "deployments."
 

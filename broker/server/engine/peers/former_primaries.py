@@ -7,15 +7,15 @@ from broker.common.units import UnixSeconds
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.node.state import NodeState
 from broker.server.ledger.ledger import Ledger
-from broker.server.ledger.split_brain_merge_queries import HistoryRecord
+from broker.server.ledger.queries.split_brain_merge import HistoryRecord
 from broker.server.rules.failover_election.election import (
     CAUSE_OPERATOR,
     CAUSE_SILENCE,
     PLANNED_EVIDENCE,
 )
-from broker.wire.facts import DashboardAccessWithdrawn, FailoverPromoted, TokenRevoked
-from broker.wire.facts_failover import RECOVERY_CAUSES, RESTORE_CAUSE
-from broker.wire.stamp import LogicalTimestamp
+from broker.wire.journal.facts import DashboardAccessWithdrawn, FailoverPromoted, TokenRevoked
+from broker.wire.journal.logical_timestamps import LogicalTimestamp
+from broker.wire.journal.records.failover import RECOVERY_CAUSES, RESTORE_CAUSE
 
 LOCAL_FOLLOWED = "followed:{}"
 """By member ID, the last term in which a former primary replicated from this node."""
@@ -115,6 +115,6 @@ def must_repeat(node: NodeState, history: Iterable[HistoryRecord]) -> bool:
     """Return whether a repeated revocation needs a record, so that it wins the coming merge."""
     return bool(list_absent(node)) and not any(
         isinstance(one.fact, TokenRevoked | DashboardAccessWithdrawn)
-        and one.stamp.term == node.ledger.term
+        and one.logical_time.term == node.ledger.term
         for one in history
     )

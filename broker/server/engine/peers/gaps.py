@@ -12,10 +12,10 @@ from typing import NamedTuple
 from broker.common.units import UnixSeconds
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.peers.former_primaries import PrimaryChange
-from broker.server.ledger.gaps import Gap, Head, attach
+from broker.server.ledger.features.gaps import Gap, Head, attach
 from broker.server.ledger.ledger import Ledger
-from broker.wire.facts import MergeConflict
-from broker.wire.facts_failover import (
+from broker.wire.journal.facts import MergeConflict
+from broker.wire.journal.records.failover import (
     GAP_ACTOR,
     GAP_RULE,
     RECOVERY_CAUSES,

@@ -1,7 +1,7 @@
 """The backup copies that members report in their heartbeats."""
 
 from broker.server.engine.node.state import NodeState
-from broker.wire.backup_copies import CopyReport, HeldCopy
+from broker.wire.cluster.backup_copies import CopyReport, HeldCopy
 
 
 def set_own_report(node: NodeState, report: CopyReport) -> None:

@@ -17,10 +17,10 @@ from broker.server.engine.host_reports.presence import MISSED_RUNS_MAX, MemberPr
 from broker.server.engine.node.state import NodeState
 from broker.server.engine.peers import standby_levels
 from broker.server.ledger.ledger import Ledger
+from broker.wire.certificates.deployments import Duties
 from broker.wire.codec import decode_journal_record
-from broker.wire.deployments import Duties
-from broker.wire.facts import MemberDutiesChanged
-from broker.wire.ssh_trust import UNCHECKED, SSHHostReport
+from broker.wire.journal.facts import MemberDutiesChanged
+from broker.wire.people.ssh_trust import UNCHECKED, SSHHostReport
 
 NONE = Duties()
 MEMBERS_PER_SCAN = 256

@@ -20,11 +20,11 @@ from broker.server.engine.node import clock
 from broker.server.engine.node.logic import revocations
 from broker.server.engine.node.state import NodeState
 from broker.server.ledger.rows import CertificateRow, MemberRow
-from broker.wire.facts import MERGE_REASON_PREFIX, PeerCertificateRejected
+from broker.wire.hosts.roster import AuthenticatedPeer
 from broker.wire.ids import Service
+from broker.wire.journal.facts import MERGE_REASON_PREFIX, PeerCertificateRejected
 from broker.wire.node import NodeEndpoint
 from broker.wire.reasons import Reason
-from broker.wire.roster import AuthenticatedPeer
 
 REJECTION_AUDIT_INTERVAL_MS = 60_000
 """Audit at most one rejection per minute for each peer and error, so a peer cannot fill the

@@ -10,8 +10,8 @@ from broker.common.clock import boottime_ms, wall_clock_s
 from broker.common.units import Millis
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.node.state import LOST_AFTER_HEARTBEATS, NodeState
-from broker.wire.enrollment import PrimaryContact
 from broker.wire.events import RosterSyncRequested
+from broker.wire.hosts.enrollment import PrimaryContact
 
 LOCAL_KEY = "silent-key-holders"
 RESAVE_DIFFERENCE_S = 60

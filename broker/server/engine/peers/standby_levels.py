@@ -12,11 +12,11 @@ from broker.common.units import UnixSeconds
 from broker.server.engine.core.batch import Batch, StandbyTooOldError
 from broker.server.engine.node.state import NodeState
 from broker.server.ledger.rows import MemberRow
-from broker.wire import fact_levels
 from broker.wire.base import Body
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
-from broker.wire.facts import AnyFact
-from broker.wire.roster import HeartbeatAnswer
+from broker.wire.hosts.roster import HeartbeatAnswer
+from broker.wire.journal import fact_levels
+from broker.wire.journal.facts import AnyFact
 
 LOCAL_PRIMARY_LEVEL = "primary-level"
 

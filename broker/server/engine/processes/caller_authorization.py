@@ -20,7 +20,7 @@ from broker.server.engine.processes.registry import authenticate_worker_registra
 from broker.server.engine.processes.state import ProcessRegistry
 from broker.server.rules.policy.operators import require_operator_name
 from broker.wire.base import Request
-from broker.wire.liveness import Goodbye, RegisterWorker, WorkerHeartbeat
+from broker.wire.processes.liveness import Goodbye, RegisterWorker, WorkerHeartbeat
 
 
 def identify_caller(

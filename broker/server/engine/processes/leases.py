@@ -13,11 +13,11 @@ from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
 from broker.server.engine.processes.logic.lease import WorkLease
 from broker.server.engine.processes.state import BoundLeasableWorkCallbacks, ProcessRegistry
-from broker.wire import work as wire
 from broker.wire.base import Ack
 from broker.wire.events import WorkAvailable
 from broker.wire.ids import Service
 from broker.wire.messages import AnyReply
+from broker.wire.processes import work as wire
 
 LEASING_SERVICES = frozenset(
     {

@@ -16,12 +16,12 @@ from broker.server.engine.processes.logic.peer_credentials import (
     parse_unix_peer_credentials,
 )
 from broker.server.engine.processes.state import ProcessRegistry
-from broker.wire import liveness, watchdog
 from broker.wire.base import Ack
 from broker.wire.codec import WIRE_VERSION
 from broker.wire.events import WorkAvailable
-from broker.wire.facts import ActionRefused
 from broker.wire.ids import Service
+from broker.wire.journal.facts import ActionRefused
+from broker.wire.processes import liveness, watchdog
 
 
 @handler(by=ALL_SERVICES)

@@ -25,11 +25,11 @@ from broker.server.engine.processes.leases import publish_work_available
 from broker.server.engine.processes.logic import remote
 from broker.server.engine.processes.state import ProcessRegistry
 from broker.server.ledger.rows import MemberRow, WorkerGrantRow
-from broker.wire import facts
-from broker.wire import remote_workers as wire
 from broker.wire.base import Request
 from broker.wire.ids import Service
-from broker.wire.liveness import Goodbye, RegisterWorker, WorkerHeartbeat
+from broker.wire.journal import facts
+from broker.wire.processes import remote_workers as wire
+from broker.wire.processes.liveness import Goodbye, RegisterWorker, WorkerHeartbeat
 
 DENIAL_LOG_INTERVAL_MS = 10_000
 """Minimum interval between log entries for the same rejected key."""

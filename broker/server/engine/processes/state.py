@@ -24,8 +24,14 @@ from broker.server.engine.processes.logic.lease import LeaseTable, WorkLease
 from broker.server.engine.processes.logic.liveness import RestartRequests, WorkerTable
 from broker.server.engine.processes.logic.remote import RemoteListenerState
 from broker.wire.ids import Service
-from broker.wire.watchdog import SupervisedProcessEntry
-from broker.wire.work import DryRunHook, GenerateKeyAndCSR, InstallCertificate, WorkItem, WorkResult
+from broker.wire.processes.watchdog import SupervisedProcessEntry
+from broker.wire.processes.work import (
+    DryRunHook,
+    GenerateKeyAndCSR,
+    InstallCertificate,
+    WorkItem,
+    WorkResult,
+)
 
 TASKS_MAX = 64
 """Limit on queued tasks. A member has one certificate, so more indicate an attack or a bug."""

@@ -20,18 +20,18 @@ from broker.server.holders.enrollment import invites, tokens
 from broker.server.holders.guests.handlers import handle_revoke_guest_request
 from broker.server.holders.login import blocks
 from broker.server.holders.roster.members import revoke_member
-from broker.wire import end_access as wire
 from broker.wire.api import APIRequest, R
-from broker.wire.enforcement import ListAccess
-from broker.wire.enrollment import ListInvites
-from broker.wire.facts import AccessEnded
-from broker.wire.guests import RevokeGuest
+from broker.wire.certificates.guests import RevokeGuest
+from broker.wire.hosts.enrollment import ListInvites
+from broker.wire.hosts.roster import RevokeMember
 from broker.wire.ids import Service
-from broker.wire.login import BlockPerson
-from broker.wire.problems import Problem, ProblemCode
-from broker.wire.roster import RevokeMember
-from broker.wire.ssh import RevokeSSHUser
-from broker.wire.tokens import RevokeToken
+from broker.wire.journal.facts import AccessEnded
+from broker.wire.monitoring.problems import Problem, ProblemCode
+from broker.wire.people import end_access as wire
+from broker.wire.people.login import BlockPerson
+from broker.wire.people.ssh import RevokeSSHUser
+from broker.wire.people.tokens import RevokeToken
+from broker.wire.revocation.enforcement import ListAccess
 
 
 @handler(by=Service.CONSOLE, remembered=True, decision=True)

@@ -10,9 +10,9 @@ from broker.server.holders.revocation_publishing import proxy_checks
 from broker.server.holders.roster import members
 from broker.server.holders.roster.state import RosterState
 from broker.server.holders.ssh import enforcement as ssh_enforcement
-from broker.wire import enforcement as wire
 from broker.wire.ids import Service
-from broker.wire.revocation_checks import ListCheckingNodes
+from broker.wire.revocation import enforcement as wire
+from broker.wire.revocation.checks import ListCheckingNodes
 
 
 @handler(by=Service.CONSOLE, forward=True)

@@ -19,9 +19,9 @@ from broker.server.holders.roster import sessions
 from broker.server.holders.roster.state import RosterState
 from broker.server.holders.ssh.health import is_ssh_in_use
 from broker.server.ledger.ledger import Ledger
-from broker.wire import enforcement as wire
-from broker.wire.access import CREDENTIAL_KINDS, KIND_NOUNS, AccessKind
 from broker.wire.ids import Service
+from broker.wire.people.access import CREDENTIAL_KINDS, KIND_NOUNS, AccessKind
+from broker.wire.revocation import enforcement as wire
 
 ENTRIES_MAX = 200
 NAMES_MAX = 12

@@ -16,10 +16,10 @@ from broker.server.holders.roster import sessions
 from broker.server.holders.roster.state import RosterState
 from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.rows import GuestCertificateRow
-from broker.wire import access as wire
-from broker.wire.access import AccessKind
-from broker.wire.facts import OwnerSet
 from broker.wire.ids import Service
+from broker.wire.journal.facts import OwnerSet
+from broker.wire.people import access as wire
+from broker.wire.people.access import AccessKind
 
 ENTRIES_MAX = 1_000
 PEOPLE_MAX = 10_000

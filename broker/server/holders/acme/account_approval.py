@@ -26,9 +26,9 @@ from broker.server.ledger.rows import ACMEAccountRow, ApprovalRow, GuestRow
 from broker.server.rules.policy import rules
 from broker.server.rules.policy.renewal_schedule import GUEST_ACME_LIFETIME_S
 from broker.wire.events import WorkAvailable
-from broker.wire.facts import ACMEAccountBoundToGuest, ApprovalRequested
+from broker.wire.hosts.verification_words import derive_verification_words
 from broker.wire.ids import Service
-from broker.wire.verification_words import derive_verification_words
+from broker.wire.journal.facts import ACMEAccountBoundToGuest, ApprovalRequested
 
 APPROVAL_METHOD = "acme"
 APPROVAL_NOTE = "approving lets this ACME client obtain certificates{}"

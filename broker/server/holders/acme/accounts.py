@@ -17,9 +17,9 @@ from broker.server.engine.peers import standby_levels
 from broker.server.holders.acme.eab import verify_account_binding
 from broker.server.holders.acme.state import ACMEState, forget_unapproved_account
 from broker.server.ledger.rows import ACMEAccountRow, GuestRow
-from broker.wire import acme as wire
-from broker.wire import facts
+from broker.wire.certificates import acme as wire
 from broker.wire.ids import Service
+from broker.wire.journal import facts
 
 UNAPPROVED_ACCOUNTS_MAX = 1024
 ACTOR = "acme"

@@ -9,9 +9,9 @@ from broker.common.units import UnixSeconds
 from broker.server.holders.acme.state import ACMEState
 from broker.server.ledger.rows import ACMEOrderRow, GuestRow
 from broker.server.rules.policy.names import canonicalize_sans
-from broker.wire.acme import ACMEOrder, ACMEOrderView, OrderState
-from broker.wire.challenges import WILDCARD_PREFIX, ACMEAuthorizationState
-from broker.wire.guests import is_name_within_domains
+from broker.wire.certificates.acme import ACMEOrder, ACMEOrderView, OrderState
+from broker.wire.certificates.challenges import WILDCARD_PREFIX, ACMEAuthorizationState
+from broker.wire.certificates.guests import is_name_within_domains
 
 GRANTED = ACMEAuthorizationState("granted")
 

@@ -30,19 +30,24 @@ from broker.server.holders.acme.orders import get_account_order_or_raise
 from broker.server.holders.acme.state import ACMEState, ValidationAttempt
 from broker.server.ledger.rows import ACMEAccountRow, ACMEOrderRow
 from broker.server.rules.policy.names import canonicalize_sans
-from broker.wire.acme import (
+from broker.wire.certificates.acme import (
     ACMEOrderView,
     ACMERequestSigner,
     DeactivateACMEAuthorization,
     StartACMEChallenge,
 )
-from broker.wire.challenges import ACMEAuthorizationState, get_challenge_types_for_name
+from broker.wire.certificates.challenges import ACMEAuthorizationState, get_challenge_types_for_name
+from broker.wire.certificates.key_authorization import build_key_authorization
+from broker.wire.certificates.key_authorization import derive_challenge_token as token
 from broker.wire.events import WorkAvailable
-from broker.wire.facts import NameValidated, NameValidationFailed
 from broker.wire.ids import Service
-from broker.wire.key_authorization import build_key_authorization
-from broker.wire.key_authorization import derive_challenge_token as token
-from broker.wire.work import ChallengeValidationResult, ValidateChallenge, WorkFailed, WorkResult
+from broker.wire.journal.facts import NameValidated, NameValidationFailed
+from broker.wire.processes.work import (
+    ChallengeValidationResult,
+    ValidateChallenge,
+    WorkFailed,
+    WorkResult,
+)
 
 RETRY_WINDOW_MS = 30_000
 GRACE_MS = 10_000

@@ -11,7 +11,7 @@ from broker.server.holders.acme.state import ACMEState
 from broker.server.ledger.rows import GuestRow
 from broker.server.rules.pki.eab import derive_eab_key as binding_key
 from broker.server.rules.pki.eab import is_eab_mac_valid
-from broker.wire.acme import ExternalAccountBinding
+from broker.wire.certificates.acme import ExternalAccountBinding
 
 
 def derive_eab_key(acme: ACMEState, guest: GuestRow) -> bytes:

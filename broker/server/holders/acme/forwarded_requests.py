@@ -13,9 +13,9 @@ from broker.server.engine.peers import peer_auth
 from broker.server.holders.acme import accounts, challenges, orders, revocation_and_ari
 from broker.server.holders.acme.state import ACMEState
 from broker.server.holders.login.sign_in import sign_in
-from broker.wire.acme import ACMEReply, HandleRelayedACMERequest, RelayedACMEReply
+from broker.wire.certificates.acme import ACMEReply, HandleRelayedACMERequest, RelayedACMEReply
 from broker.wire.ids import Service
-from broker.wire.login import SignIn
+from broker.wire.people.login import SignIn
 
 _RELAYED = collect_declared_handlers(accounts, orders, challenges, revocation_and_ari)
 

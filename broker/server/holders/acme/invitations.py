@@ -20,8 +20,7 @@ from broker.server.holders.guests.grants import NewGuestParams, create_guest
 from broker.server.holders.guests.names import require_guest_created_by_caller
 from broker.server.rules.policy.names import canonicalize_sans, make_host_domain_name
 from broker.server.rules.policy.renewal_schedule import GUEST_ACME_LIFETIME_S
-from broker.wire.access import AccessKind
-from broker.wire.acme import (
+from broker.wire.certificates.acme import (
     ACMEEndpointsView,
     CreateGuestEABCredentials,
     GetACMEEndpoints,
@@ -29,6 +28,7 @@ from broker.wire.acme import (
 )
 from broker.wire.ids import Service
 from broker.wire.node import NodeEndpoint
+from broker.wire.people.access import AccessKind
 
 
 @handler(by=Service.CONSOLE, decision=True)

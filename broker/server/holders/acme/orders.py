@@ -26,7 +26,7 @@ from broker.server.ledger.rows import ACMEAccountRow, ACMEOrderRow, GuestRow
 from broker.server.rules.pki.csr import CertificateRequest, parse_csr
 from broker.server.rules.policy.names import canonicalize_sans
 from broker.server.rules.policy.renewal_schedule import GUEST_ACME_LIFETIME_S
-from broker.wire.acme import (
+from broker.wire.certificates.acme import (
     ACMECertificate,
     ACMEOrderList,
     ACMEOrderView,
@@ -36,9 +36,9 @@ from broker.wire.acme import (
     ListACMEOrders,
     PlaceACMEOrder,
 )
-from broker.wire.challenges import ACMEAuthorizationState
-from broker.wire.facts import OrderPlaced
+from broker.wire.certificates.challenges import ACMEAuthorizationState
 from broker.wire.ids import Service
+from broker.wire.journal.facts import OrderPlaced
 
 ORDER_LIFETIME_S = 7 * 86_400
 OPEN_ORDERS_MAX = 20

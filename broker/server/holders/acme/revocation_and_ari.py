@@ -17,10 +17,10 @@ from broker.server.holders.acme.accounts import (
 from broker.server.holders.acme.state import ACMEState
 from broker.server.ledger.rows import GuestCertificateRow
 from broker.server.rules.pki.chain import get_subject_key_identifier
-from broker.wire.acme import GetRenewalWindow, RenewalWindow, RevokeACMECertificate
 from broker.wire.base import Ack
-from broker.wire.facts_revocation import KEY_COMPROMISE_REASON
+from broker.wire.certificates.acme import GetRenewalWindow, RenewalWindow, RevokeACMECertificate
 from broker.wire.ids import Service
+from broker.wire.journal.records.revocation import KEY_COMPROMISE_REASON
 
 RENEWAL_WINDOW = (0.60, 0.67)
 """Suggested renewal window as fractions of the lifetime, earlier than clients' own defaults."""

@@ -14,7 +14,7 @@ from broker.server.holders.guests.state import GuestState
 from broker.server.holders.renewal_scheduling.state import RenewalState
 from broker.server.holders.roster.state import RosterState
 from broker.server.ledger.rows import ACMEAccountRow
-from broker.wire.work import ChallengeValidationResult, ValidateChallenge
+from broker.wire.processes.work import ChallengeValidationResult, ValidateChallenge
 
 
 class ValidationAttempt(msgspec.Struct):

@@ -20,14 +20,19 @@ from broker.server.holders.enrollment.state import EnrollmentState
 from broker.server.ledger.rows import ApprovalRow, InviteRow
 from broker.server.rules.pki.csr import CertificateRequest
 from broker.server.rules.policy import operators, rules
-from broker.wire import approval
-from broker.wire.enrollment import JoinMeshRequest
+from broker.wire.authority.policy import Policy
 from broker.wire.events import WorkAvailable
-from broker.wire.facts import ApprovalDenied, ApprovalExpired, ApprovalGranted, ApprovalRequested
+from broker.wire.hosts import approval
+from broker.wire.hosts.enrollment import JoinMeshRequest
+from broker.wire.hosts.verification_words import derive_verification_words
 from broker.wire.ids import Service
-from broker.wire.policy import Policy
-from broker.wire.verification_words import derive_verification_words
-from broker.wire.work import ApprovalResult, RequestApproval, WorkResult
+from broker.wire.journal.facts import (
+    ApprovalDenied,
+    ApprovalExpired,
+    ApprovalGranted,
+    ApprovalRequested,
+)
+from broker.wire.processes.work import ApprovalResult, RequestApproval, WorkResult
 
 APPROVALS_LISTED_MAX = 500
 OFFERED_MAX = 512

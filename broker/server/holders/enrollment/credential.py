@@ -16,12 +16,12 @@ from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.holders.enrollment import reusable, wrong_codes
 from broker.server.holders.enrollment.state import EnrollmentState
+from broker.server.ledger.features.reusable_invites import ReusableInviteRow
 from broker.server.ledger.ledger import Ledger
-from broker.server.ledger.reusable_invites import ReusableInviteRow
 from broker.server.ledger.rows import InviteRow
 from broker.server.rules.pki.totp import find_matching_time_step
-from broker.wire.enrollment import JoinMeshRequest
-from broker.wire.facts import InviteUsed, TOTPStepUsed
+from broker.wire.hosts.enrollment import JoinMeshRequest
+from broker.wire.journal.facts import InviteUsed, TOTPStepUsed
 
 
 class JoinCredential(msgspec.Struct, frozen=True):

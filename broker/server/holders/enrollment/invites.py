@@ -25,16 +25,16 @@ from broker.server.engine.core.handler import handler
 from broker.server.engine.node.endpoints import get_primary_endpoint
 from broker.server.holders.enrollment import name_conflicts, reusable, wrong_codes
 from broker.server.holders.enrollment.state import EnrollmentState
-from broker.server.ledger.reusable_invites import ReusableInviteRow
+from broker.server.ledger.features.reusable_invites import ReusableInviteRow
 from broker.server.ledger.rows import InviteRow, MemberRow, MeshRow
 from broker.server.rules.pki import totp
 from broker.server.rules.policy.names import canonicalize_sans, validate_joining_host_name
 from broker.server.rules.policy.rules import build_policy_allowed_host_sans, require_sans_allowed
-from broker.wire import enrollment as wire
-from broker.wire import facts
 from broker.wire.base import Ack
+from broker.wire.hosts import enrollment as wire
+from broker.wire.hosts.invite import is_pattern
 from broker.wire.ids import Service
-from broker.wire.invite import is_pattern
+from broker.wire.journal import facts
 from broker.wire.node import NodeEndpoint
 
 LISTED_MAX = 200

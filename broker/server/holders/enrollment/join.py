@@ -26,7 +26,7 @@ from broker.server.holders.enrollment.credential import (
     verify_join_credential,
 )
 from broker.server.holders.enrollment.state import EnrollmentState
-from broker.server.ledger.reusable_invites import CLAIM_GRACE_S
+from broker.server.ledger.features.reusable_invites import CLAIM_GRACE_S
 from broker.server.ledger.rows import ApprovalRow, InviteRow, MeshRow
 from broker.server.rules.pki.csr import CertificateRequest, parse_csr
 from broker.server.rules.policy import names
@@ -35,14 +35,14 @@ from broker.server.rules.policy.rules import (
     build_policy_allowed_host_sans,
     validate_endpoint,
 )
-from broker.wire.enrollment import (
+from broker.wire.hosts.enrollment import (
     IssuedCertificateChain,
     JoinAnswer,
     JoinMeshRequest,
     PollPendingJoinRequest,
 )
-from broker.wire.facts import InviteUsed, JoinRefused, MemberJoined
 from broker.wire.ids import Service
+from broker.wire.journal.facts import InviteUsed, JoinRefused, MemberJoined
 from broker.wire.node import NodeEndpoint
 
 POLL_INTERVAL_MS = 1000

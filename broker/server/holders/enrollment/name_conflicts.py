@@ -19,7 +19,7 @@ from broker.server.engine.core.batch import Batch
 from broker.server.holders.enrollment.state import EnrollmentState
 from broker.server.ledger.rows import ApprovalRow, InviteRow, MemberRow
 from broker.server.rules.pki.profile import parse_ip_san
-from broker.wire.facts import MemberRevoked
+from broker.wire.journal.facts import MemberRevoked
 
 REASON_LENGTH_MAX = 200
 """Maximum length of a revocation reason quoted in an approval note."""

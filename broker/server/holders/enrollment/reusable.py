@@ -25,14 +25,14 @@ from broker.server.engine.core.caller import Caller
 from broker.server.engine.peers import standby_levels
 from broker.server.engine.peers.presence import compute_possibly_online_timeout_s
 from broker.server.holders.enrollment.state import EnrollmentState
+from broker.server.ledger.features.reusable_invites import ReusableInviteRow
 from broker.server.ledger.ledger import Ledger
-from broker.server.ledger.reusable_invites import ReusableInviteRow
 from broker.server.ledger.rows import InviteRow, MemberRow, MeshRow
 from broker.server.rules.policy.names import filter_addresses_in_networks
-from broker.wire import facts
-from broker.wire.enrollment import CreateInvite, JoinMeshRequest
-from broker.wire.invite import USES_MAX, is_for_host
-from broker.wire.problems import Action, Problem, ProblemCode, build_problem
+from broker.wire.hosts.enrollment import CreateInvite, JoinMeshRequest
+from broker.wire.hosts.invite import USES_MAX, is_for_host
+from broker.wire.journal import facts
+from broker.wire.monitoring.problems import Action, Problem, ProblemCode, build_problem
 
 IN_FORCE_MAX = 100
 """Limit on the invites that are neither revoked nor expired. Every status examines them."""

@@ -14,7 +14,7 @@ from broker.server.engine.core.subsystem import Subsystem
 from broker.server.engine.node.state import NodeState
 from broker.server.engine.processes.state import ProcessRegistry
 from broker.server.ledger.rows import ApprovalRow
-from broker.wire.approval import DecideApproval
+from broker.wire.hosts.approval import DecideApproval
 
 
 class EnrollmentState(Subsystem):

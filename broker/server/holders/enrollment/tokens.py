@@ -22,11 +22,11 @@ from broker.server.engine.core.logic.lockout import get_source_lockout_key
 from broker.server.engine.peers import former_primaries, gaps
 from broker.server.holders.enrollment.state import EnrollmentState
 from broker.server.ledger.rows import TokenRow
-from broker.wire import tokens as wire
-from broker.wire.access import AccessKind
 from broker.wire.base import Ack
-from broker.wire.facts import APITokenCreated, PeerCertificateRejected, TokenRevoked
 from broker.wire.ids import Service
+from broker.wire.journal.facts import APITokenCreated, PeerCertificateRejected, TokenRevoked
+from broker.wire.people import tokens as wire
+from broker.wire.people.access import AccessKind
 
 DEFAULT_TTL_S = 30 * 86_400
 TTL_S_MAX = 366 * 86_400

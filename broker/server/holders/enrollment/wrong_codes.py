@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from broker.common.errors import BadCredentialError, BusyError
 from broker.server.holders.enrollment import approval_limits
 from broker.server.ledger.ledger import Ledger
-from broker.wire.problems import Action, Problem, ProblemCode, build_problem
+from broker.wire.monitoring.problems import Action, Problem, ProblemCode, build_problem
 
 LIMIT = 100
 """Three of a million codes are valid at a time, so this many guesses succeed once in 3,333."""

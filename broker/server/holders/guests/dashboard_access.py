@@ -19,14 +19,14 @@ from broker.server.engine.core.handler import handler
 from broker.server.engine.peers import former_primaries, gaps, standby_levels
 from broker.server.holders.guests.handlers import sign_guest_csr
 from broker.server.holders.guests.state import GuestState
-from broker.server.ledger.dashboard_grants import DashboardGrantRow, make_history_key
+from broker.server.ledger.features.dashboard_grants import DashboardGrantRow, make_history_key
 from broker.server.ledger.rows import GuestCertificateRow
 from broker.server.rules.pki.chain import get_subject_key_identifier, was_leaf_issued_by_key_id
-from broker.wire import dashboard as wire
-from broker.wire.access import AccessKind
-from broker.wire.facts import DashboardAccessGranted, DashboardAccessWithdrawn
-from broker.wire.guests import MANUAL_ISSUE_METHODS, IssueGuestCertificate
+from broker.wire.certificates.guests import MANUAL_ISSUE_METHODS, IssueGuestCertificate
 from broker.wire.ids import Scope, Service
+from broker.wire.journal.facts import DashboardAccessGranted, DashboardAccessWithdrawn
+from broker.wire.people import dashboard as wire
+from broker.wire.people.access import AccessKind
 
 ID_BYTES = 16
 GRANTS_MAX = 256

@@ -7,7 +7,7 @@ from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
 from broker.server.holders.guests.state import GuestState
-from broker.wire.guests import GetGuestCertificateChain, GuestCertificateChain
+from broker.wire.certificates.guests import GetGuestCertificateChain, GuestCertificateChain
 from broker.wire.ids import Service
 
 

@@ -13,11 +13,11 @@ from broker.common.units import UnixSeconds
 from broker.server.engine.node.state import NodeState
 from broker.server.engine.peers import absence
 from broker.server.holders.renewal_scheduling.deployed_certificates import list_certificates_in_use
-from broker.server.ledger import inventory
+from broker.server.ledger.queries import inventory
 from broker.server.rules.policy import renewal_schedule
-from broker.wire.guests import FileFormat
-from broker.wire.inventory import HolderKind
-from broker.wire.problems import Action
+from broker.wire.certificates.guests import FileFormat
+from broker.wire.certificates.inventory import HolderKind
+from broker.wire.monitoring.problems import Action
 
 SCAN_LIMIT = 256
 """Only this many certificates are checked, earliest expiry first."""

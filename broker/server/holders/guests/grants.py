@@ -21,8 +21,8 @@ from broker.server.ledger.rows import GuestRow
 from broker.server.rules.policy.names import canonicalize_sans, make_tls_server_name
 from broker.server.rules.policy.renewal_schedule import GUEST_LIFETIME_S, GUEST_LIFETIME_S_MAX
 from broker.server.rules.policy.rules import get_example_domain, require_sans_allowed
-from broker.wire.facts import GuestCreated, GuestNamesChanged
-from broker.wire.guests import GuestUse
+from broker.wire.certificates.guests import GuestUse
+from broker.wire.journal.facts import GuestCreated, GuestNamesChanged
 from broker.wire.reasons import Reason
 
 ID_BYTES = 16

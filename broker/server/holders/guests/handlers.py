@@ -36,18 +36,18 @@ from broker.server.holders.guests.state import GuestState
 from broker.server.holders.renewal_scheduling.deployed_certificates import (
     list_certificates_in_use_by,
 )
-from broker.server.ledger.inventory import InventoryRow
+from broker.server.ledger.queries.inventory import InventoryRow
 from broker.server.ledger.rows import ACMEAccountRow, GuestCertificateRow, GuestRow
 from broker.server.rules.pki.operator_csr import parse_operator_csr
 from broker.server.rules.policy.names import canonicalize_sans
-from broker.wire import guests as wire
-from broker.wire.access import AccessKind
 from broker.wire.base import Ack
-from broker.wire.facts import AccountDeactivated, GuestRevoked
-from broker.wire.facts_revocation import is_key_compromise
+from broker.wire.certificates import guests as wire
+from broker.wire.certificates.inventory import get_renewal_method
 from broker.wire.ids import Service
-from broker.wire.inventory import get_renewal_method
-from broker.wire.problems import list_texts
+from broker.wire.journal.facts import AccountDeactivated, GuestRevoked
+from broker.wire.journal.records.revocation import is_key_compromise
+from broker.wire.monitoring.problems import list_texts
+from broker.wire.people.access import AccessKind
 
 PAGE_MAX = 500
 CERTIFICATES_MAX = 50

@@ -18,9 +18,9 @@ from broker.server.rules.pki.profile import GuestProfile, parse_ip_san
 from broker.server.rules.policy.names import canonicalize_sans
 from broker.server.rules.policy.renewal_schedule import compute_renewal_due_time
 from broker.server.rules.policy.rules import require_unexpired_issuer
-from broker.wire.enrollment import IssuedCertificateChain
-from broker.wire.facts import GuestCertificateIssued
 from broker.wire.hostname import COMMON_NAME_LENGTH_MAX, SANS_MAX
+from broker.wire.hosts.enrollment import IssuedCertificateChain
+from broker.wire.journal.facts import GuestCertificateIssued
 
 
 class GuestCertificateParams(msgspec.Struct, frozen=True):

@@ -11,8 +11,8 @@ from broker.server.holders.guests.state import GuestState
 from broker.server.ledger.rows import GuestRow, MemberRow
 from broker.server.rules.policy.names import canonicalize_sans, validate_joining_host_name
 from broker.server.rules.policy.rules import WILDCARD_PREFIX, require_sans_allowed
-from broker.wire.facts import GuestCreated
-from broker.wire.guests import GuestUse, is_name_within_domains
+from broker.wire.certificates.guests import GuestUse, is_name_within_domains
+from broker.wire.journal.facts import GuestCreated
 
 LABEL_LENGTH_MAX = 253
 

@@ -29,14 +29,14 @@ from broker.server.holders.guests import served
 from broker.server.holders.guests.grants import require_active_guest
 from broker.server.holders.guests.handlers import get_guest
 from broker.server.holders.guests.state import GuestState, ProbeKey, ProbeTargetScheduleEntry
-from broker.server.ledger.guest_probes import GuestProbeRow
+from broker.server.ledger.features.guest_probes import GuestProbeRow
 from broker.server.ledger.rows import GuestRow
+from broker.wire.certificates.guests import ChangeGuestProbes, CheckGuestProbes, GetGuest, GuestView
 from broker.wire.events import WorkAvailable
-from broker.wire.facts_guests import GuestProbesChanged
-from broker.wire.guests import ChangeGuestProbes, CheckGuestProbes, GetGuest, GuestView
 from broker.wire.hostname import is_dns_name
 from broker.wire.ids import Service
-from broker.wire.work import GuestProbeResult, ProbeGuest, WorkResult
+from broker.wire.journal.records.guests import GuestProbesChanged
+from broker.wire.processes.work import GuestProbeResult, ProbeGuest, WorkResult
 
 INTERVAL_MS = 3_600_000
 JITTER = 0.1

@@ -20,7 +20,7 @@ from broker.server.authority.signing.trust import read_trust_anchors_from_ledger
 from broker.server.engine.peers.presence import is_offline
 from broker.server.holders.guests.state import GuestState, ProbeTargetScheduleEntry
 from broker.server.holders.renewal_scheduling import deployed_certificates
-from broker.server.ledger.guest_probes import GuestProbeRow
+from broker.server.ledger.features.guest_probes import GuestProbeRow
 from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.rows import GuestRow
 from broker.server.rules.pki.chain import (
@@ -28,9 +28,9 @@ from broker.server.rules.pki.chain import (
     get_subject_key_identifier,
     parse_der_certificate,
 )
-from broker.wire.facts_guests import GuestCertificateObserved
-from broker.wire.guests import PROBE_PROBLEMS, PROBE_STATES, GuestProbe
-from broker.wire.work import PresentedChain
+from broker.wire.certificates.guests import PROBE_PROBLEMS, PROBE_STATES, GuestProbe
+from broker.wire.journal.records.guests import GuestCertificateObserved
+from broker.wire.processes.work import PresentedChain
 
 STALE_GRACE_S = 86_400
 ACME_STALE_GRACE_S = 3_600

@@ -24,7 +24,7 @@ from broker.server.holders.guests.service_requests import cancel_pending, requir
 from broker.server.holders.guests.state import GuestState
 from broker.server.rules.pki.csr import parse_csr
 from broker.server.rules.policy.names import canonicalize_sans
-from broker.wire.guests import (
+from broker.wire.certificates.guests import (
     AuthorizeServiceCertificate,
     GetGuest,
     GuestView,
@@ -32,9 +32,9 @@ from broker.wire.guests import (
     ReleaseService,
     ServiceReleased,
 )
+from broker.wire.hosts.renewal import RenewalAnswer
 from broker.wire.ids import Service
 from broker.wire.reasons import Reason
-from broker.wire.renewal import RenewalAnswer
 
 EARLIER_GRANTS_MAX = 64
 HINT_NAMES_LENGTH_MAX = 150

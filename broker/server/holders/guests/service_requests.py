@@ -30,13 +30,13 @@ from broker.server.holders.guests.state import GuestState
 from broker.server.ledger.rows import ApprovalRow, GuestRow, MemberRow
 from broker.server.rules.policy.names import canonicalize_sans, make_tls_server_name
 from broker.server.rules.policy.rules import WILDCARD_PREFIX
-from broker.wire.approval import SERVICE_METHOD, DecideApproval
 from broker.wire.base import Body
+from broker.wire.certificates.guests import GuestUse, IssueServiceCertificate
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.events import WorkAvailable
-from broker.wire.facts import ApprovalExpired, ApprovalRequested
-from broker.wire.guests import GuestUse, IssueServiceCertificate
+from broker.wire.hosts.approval import SERVICE_METHOD, DecideApproval
 from broker.wire.ids import Service
+from broker.wire.journal.facts import ApprovalExpired, ApprovalRequested
 
 REQUEST_QUOTA = RateQuota(16, 600_000)
 """New requests per member. It limits the journal rows if a decider denies each one at once."""

@@ -13,13 +13,13 @@ from broker.server.engine.peers import gaps
 from broker.server.holders.login import id_token_rules, sign_in
 from broker.server.holders.roster.state import RosterState
 from broker.server.holders.ssh import authority, revocation
+from broker.server.ledger.features.login import BlockRow
 from broker.server.ledger.ledger import Ledger
-from broker.server.ledger.login import BlockRow
-from broker.wire import login as wire
 from broker.wire.events import WorkAvailable
-from broker.wire.facts_login import PersonBlocked, PersonUnblocked
 from broker.wire.ids import Service
-from broker.wire.ssh import RevokeSSHUser, SSHRevocationAnswer
+from broker.wire.journal.records.login import PersonBlocked, PersonUnblocked
+from broker.wire.people import login as wire
+from broker.wire.people.ssh import RevokeSSHUser, SSHRevocationAnswer
 
 LAST_IN_SECOND = 0xFF
 """As the random part of a serial, this covers every certificate of the current second."""

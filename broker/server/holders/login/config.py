@@ -17,13 +17,13 @@ from broker.server.engine.peers import standby_levels
 from broker.server.holders.login import id_token_rules
 from broker.server.holders.roster.state import RosterState
 from broker.server.holders.ssh import authority
-from broker.wire import login as wire
 from broker.wire.base import Ack
-from broker.wire.facts_login import LoginConfigured, LoginDisabled
 from broker.wire.ids import Service
-from broker.wire.problems import Action, Problem, ProblemCode, build_problem
-from broker.wire.ssh import NAME_PATTERN, ROLES_MAX
-from broker.wire.ssh_trust import SSHAnchors
+from broker.wire.journal.records.login import LoginConfigured, LoginDisabled
+from broker.wire.monitoring.problems import Action, Problem, ProblemCode, build_problem
+from broker.wire.people import login as wire
+from broker.wire.people.ssh import NAME_PATTERN, ROLES_MAX
+from broker.wire.people.ssh_trust import SSHAnchors
 
 LOCAL_PROVIDER_FAILURE = "login-provider-failure"
 

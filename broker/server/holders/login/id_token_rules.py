@@ -7,8 +7,8 @@ from itertools import accumulate
 from broker.common.duration import format_duration_floor
 from broker.common.errors import ForbiddenError
 from broker.common.text import abbreviate_list
-from broker.wire.login import CLAIM_LENGTH_MAX, LoginConfig, VerifiedClaims
-from broker.wire.ssh import NAME_PATTERN
+from broker.wire.people.login import CLAIM_LENGTH_MAX, LoginConfig, VerifiedClaims
+from broker.wire.people.ssh import NAME_PATTERN
 
 TOKEN_AGE_S_MAX = 600
 """Entra dates its tokens five minutes back. It must not exceed `LIFETIME_S_MIN`."""

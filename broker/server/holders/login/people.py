@@ -9,12 +9,12 @@ from broker.server.holders.login import blocks
 from broker.server.holders.roster.members import HOSTS_MAX
 from broker.server.holders.roster.state import RosterState
 from broker.server.holders.ssh import users
-from broker.server.ledger.inventory import CertificateFilter
 from broker.server.ledger.ledger import Ledger
-from broker.wire import login as wire
+from broker.server.ledger.queries.inventory import CertificateFilter
+from broker.wire.certificates.inventory import HolderKind
 from broker.wire.ids import Service
-from broker.wire.inventory import HolderKind
-from broker.wire.ssh_trust import UNCHECKED
+from broker.wire.people import login as wire
+from broker.wire.people.ssh_trust import UNCHECKED
 
 PAGE_MAX = 100
 HOST_NAMES_MAX = 1_000

@@ -21,17 +21,17 @@ from broker.server.engine.peers import standby_levels
 from broker.server.holders.login import id_token_rules
 from broker.server.holders.roster.state import RosterState
 from broker.server.holders.ssh import authority
+from broker.server.ledger.features.login import LoginCertificateRow
 from broker.server.ledger.ledger import Ledger
-from broker.server.ledger.login import LoginCertificateRow
 from broker.server.rules.pki import ssh_identities
 from broker.server.rules.pki.csr import CertificateRequest
 from broker.server.rules.pki.operator_csr import parse_operator_csr
 from broker.server.rules.pki.profile import GuestProfile
 from broker.server.rules.pki.ssh import SSHProfile, sign_ssh_certificate
 from broker.server.rules.policy.rules import require_unexpired_issuer
-from broker.wire import login as wire
-from broker.wire.facts_login import LoginUsed, PersonRegistered
 from broker.wire.ids import Service
+from broker.wire.journal.records.login import LoginUsed, PersonRegistered
+from broker.wire.people import login as wire
 from broker.wire.reasons import Reason
 
 TOKEN_REUSED = "this ID token was already used"

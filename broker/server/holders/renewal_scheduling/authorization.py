@@ -29,11 +29,11 @@ from broker.server.ledger.rows import MemberRow
 from broker.server.rules.pki.authority import compute_sha256_fingerprint
 from broker.server.rules.pki.chain import get_p256_public_key, parse_der_certificate
 from broker.server.rules.pki.signed_statements import sign_renewal_authorization
-from broker.wire import signed_statements
-from broker.wire.renewal import RenewWithLease, StartCertificateInstall, StartRekey
-from broker.wire.renewal_proofs import build_rekey_proof_statement
-from broker.wire.roster import AuthenticatedPeer
-from broker.wire.work import RenewMember
+from broker.wire.cluster import signed_statements
+from broker.wire.hosts.renewal import RenewWithLease, StartCertificateInstall, StartRekey
+from broker.wire.hosts.renewal_proofs import build_rekey_proof_statement
+from broker.wire.hosts.roster import AuthenticatedPeer
+from broker.wire.processes.work import RenewMember
 
 CLOCK_SKEW_S_MAX = 60
 """Allowed clock skew between primary and member. Certificates are backdated by the same amount."""

@@ -13,10 +13,10 @@ from broker.common.units import UnixSeconds
 from broker.server.engine.node.state import NodeState
 from broker.server.engine.peers import service_lifetimes
 from broker.server.engine.peers.deployments import find_objections
-from broker.server.ledger.inventory import EXPIRED_RETENTION_S, InventoryRow
+from broker.server.ledger.queries.inventory import EXPIRED_RETENTION_S, InventoryRow
 from broker.server.ledger.rows import GuestRow
-from broker.wire.deployments import DEPLOYMENTS_MAX, DeploymentReport
-from broker.wire.inventory import HolderKind
+from broker.wire.certificates.deployments import DEPLOYMENTS_MAX, DeploymentReport
+from broker.wire.certificates.inventory import HolderKind
 
 REMOVED_MAX = 64
 """Extra rows to read, so that removed services do not hide the certificates after them."""

@@ -19,8 +19,8 @@ from broker.server.engine.node.logic.certificate import DEPLOYED_STATES
 from broker.server.holders.renewal_scheduling.rate_limit import OWN_CERTIFICATE_KEY
 from broker.server.holders.renewal_scheduling.state import RenewalState
 from broker.server.ledger.rows import CertificateRow, MemberRow
-from broker.wire.facts import ROLLBACK_MIN_VALIDITY_S, CertificateDeploymentReported
 from broker.wire.ids import ServedState
+from broker.wire.journal.facts import ROLLBACK_MIN_VALIDITY_S, CertificateDeploymentReported
 
 FAILURE_REPORT_QUOTA = RateQuota(20, 30 * 60_000)
 """Per-member quota of journal rows for a change from healthy to failing."""

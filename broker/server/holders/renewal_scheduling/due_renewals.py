@@ -21,7 +21,7 @@ from broker.server.holders.renewal_scheduling import authorization, local_retry,
 from broker.server.holders.renewal_scheduling.hook_events import list_runnable_hook_work_items
 from broker.server.holders.renewal_scheduling.state import DueRow, RenewalState
 from broker.server.ledger.rows import MemberRow
-from broker.wire.work import RenewMember, RenewOwnCertificate
+from broker.wire.processes.work import RenewMember, RenewOwnCertificate
 
 SCAN_PAGE_SIZE = 32
 

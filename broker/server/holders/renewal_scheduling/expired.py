@@ -34,11 +34,11 @@ from broker.server.rules.pki.chain import (
 )
 from broker.server.rules.pki.csr import parse_csr
 from broker.server.rules.policy import expired_grace
-from broker.wire import renewal_proofs
-from broker.wire.facts import PeerCertificateRejected
+from broker.wire.hosts import renewal_proofs
+from broker.wire.hosts.renewal import RenewalAnswer, RenewExpiredCertificate
+from broker.wire.hosts.roster import AuthenticatedPeer
 from broker.wire.ids import Service
-from broker.wire.renewal import RenewalAnswer, RenewExpiredCertificate
-from broker.wire.roster import AuthenticatedPeer
+from broker.wire.journal.facts import PeerCertificateRejected
 
 REJECTION_AUDIT_INTERVAL_MS = 10_000
 """Audit at most one rejection per source and error code in this interval."""

@@ -18,18 +18,18 @@ from broker.server.holders.renewal_scheduling.deployment_reports import record_d
 from broker.server.holders.renewal_scheduling.hook_events import detect_hook_events
 from broker.server.holders.renewal_scheduling.local_retry import update_backoff_after_own_deployment
 from broker.server.holders.renewal_scheduling.state import RenewalState
-from broker.server.ledger.roster_queries import KEY_LOOKBACK
+from broker.server.ledger.queries.roster import KEY_LOOKBACK
 from broker.server.ledger.rows import CertifiedKeyRow, MemberRow
 from broker.server.rules.pki.csr import CertificateRequest, parse_csr
 from broker.server.rules.policy.renewal_schedule import compute_issuance_cooldown_left_ms
-from broker.wire import renewal as wire
-from broker.wire import work
 from broker.wire.base import Ack
-from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.events import CertificateChanged, DeploymentsChanged, WorkAvailable
+from broker.wire.hosts import renewal as wire
+from broker.wire.hosts.enrollment import IssuedCertificateChain
 from broker.wire.ids import Service
+from broker.wire.people.ssh_trust import UNCHECKED
+from broker.wire.processes import work
 from broker.wire.reasons import Reason
-from broker.wire.ssh_trust import UNCHECKED
 
 THROTTLE_CERTIFICATE_COUNT = 16
 """Above this many valid certificates a member is throttled. A healthy member has two."""

@@ -33,7 +33,7 @@ from broker.server.rules.policy.renewal_schedule import Backoff
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.events import WorkAvailable
 from broker.wire.ids import Service
-from broker.wire.work import RunHooks, RunHooksResult, WorkFailed
+from broker.wire.processes.work import RunHooks, RunHooksResult, WorkFailed
 
 LOCAL_HOOK_EVENTS = "happenings"
 ATTEMPTS_MAX = 5

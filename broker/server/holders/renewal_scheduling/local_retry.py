@@ -27,7 +27,7 @@ from broker.server.rules.policy.renewal_schedule import Backoff
 from broker.wire.events import WorkAvailable
 from broker.wire.ids import ServedState, Service
 from broker.wire.node import NodeEndpoint
-from broker.wire.work import RenewOwnCertificate
+from broker.wire.processes.work import RenewOwnCertificate
 
 LOCAL_OUTDATED = "outdated"
 REJOIN_HINT = (

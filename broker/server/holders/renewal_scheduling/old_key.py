@@ -14,9 +14,9 @@ from broker.server.holders.renewal_scheduling.state import RenewalState
 from broker.server.ledger.rows import CertificateRow, MemberRow
 from broker.server.rules.pki.chain import get_subject_key_identifier, was_leaf_issued_by_key_id
 from broker.server.rules.policy import expired_grace
+from broker.wire.authority.policy import Policy
 from broker.wire.codec import decode_journal_record
-from broker.wire.facts import PolicyChanged
-from broker.wire.policy import Policy
+from broker.wire.journal.facts import PolicyChanged
 
 WITNESS_CANDIDATES_MAX = 64
 WITNESS_ADVICE = (

@@ -19,13 +19,13 @@ from broker.server.holders.renewal_scheduling.deployment_reports import record_d
 from broker.server.holders.renewal_scheduling.hook_events import record_hook_result
 from broker.server.holders.renewal_scheduling.state import RenewalState
 from broker.server.rules.policy.renewal_schedule import Backoff
-from broker.wire import work
 from broker.wire.codec import convert_error_to_reply
-from broker.wire.facts import RenewalFailed
+from broker.wire.hosts.renewal import CertificateInstallReply, HookTestReply, RekeyCSRReply
 from broker.wire.ids import Service
+from broker.wire.journal.facts import RenewalFailed
 from broker.wire.messages import AnyReply
-from broker.wire.metrics import Metric
-from broker.wire.renewal import CertificateInstallReply, HookTestReply, RekeyCSRReply
+from broker.wire.monitoring.metrics import Metric
+from broker.wire.processes import work
 
 DEFERRALS_MAX = 3
 """Attempts that a busy issuer may defer before that is reported as a failure."""

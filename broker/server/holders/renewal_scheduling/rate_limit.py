@@ -16,7 +16,7 @@ from broker.server.engine.processes.logic.lease import WorkLease
 from broker.server.holders.renewal_scheduling.state import RenewalState
 from broker.server.ledger.rows import CertificateRow, CertifiedKeyRow, MemberRow
 from broker.server.rules.policy import renewal_schedule
-from broker.wire.work import GenerateKeyAndCSR, RenewMember, RenewOwnCertificate, WorkItem
+from broker.wire.processes.work import GenerateKeyAndCSR, RenewMember, RenewOwnCertificate, WorkItem
 
 LOCAL_RATE_LIMIT = "pace"
 OWN_CERTIFICATE_KEY = ("own",)

@@ -13,7 +13,7 @@ from broker.server.holders.renewal_scheduling.state import RenewalRefusal, Renew
 from broker.server.ledger.rows import CertificateRow, MemberRow
 from broker.server.rules.pki.chain import check_issued_by, parse_der_certificate
 from broker.server.rules.policy import expired_grace
-from broker.wire.problems import Action
+from broker.wire.monitoring.problems import Action
 
 LASTS_S = DAY_S
 """A running host asks again within the hour."""

@@ -17,13 +17,13 @@ from broker.server.engine.node.state import NodeState
 from broker.server.engine.peers import host_services, presence, standby_levels
 from broker.server.holders.renewal_scheduling.state import AskedRenewal, RenewalState
 from broker.server.ledger.rows import MemberRow
-from broker.wire import service_page as wire
 from broker.wire.base import Ack
-from broker.wire.deployments import DeploymentReport, ServiceRenewal, ServiceRenewals
+from broker.wire.certificates import service_page as wire
+from broker.wire.certificates.deployments import DeploymentReport, ServiceRenewal, ServiceRenewals
 from broker.wire.events import WorkAvailable
-from broker.wire.fact_levels import OWNERS_LEVEL
-from broker.wire.facts import ServiceRenewalRequested
 from broker.wire.ids import Service
+from broker.wire.journal.fact_levels import OWNERS_LEVEL
+from broker.wire.journal.facts import ServiceRenewalRequested
 
 OFFER_S = 120
 KEEP_S = 3_600

@@ -15,9 +15,9 @@ from broker.server.engine.processes.state import ProcessRegistry
 from broker.server.ledger.rows import CertificateRow, MemberRow
 from broker.server.rules.policy.renewal_schedule import Backoff, RenewalRateLimiter
 from broker.wire.base import Body
-from broker.wire.deployments import ServiceRenewals
+from broker.wire.certificates.deployments import ServiceRenewals
+from broker.wire.certificates.service_page import RequestedRenewal
 from broker.wire.ids import Hex, Text
-from broker.wire.service_page import RequestedRenewal
 
 DueRow = tuple[MemberRow, CertificateRow]
 

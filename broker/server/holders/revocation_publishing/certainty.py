@@ -11,8 +11,8 @@ from broker.server.engine.core.caller import Moment
 from broker.server.engine.node.clock import is_clock_too_skewed_to_issue
 from broker.server.engine.peers.presence import compute_heartbeat_timeout_s
 from broker.server.holders.revocation_publishing.state import PublishingState
-from broker.server.rules.failover_election.attendance import Attendance
-from broker.wire.ocsp import OCSPRefusal
+from broker.server.rules.failover_election.attendance import HostAbsenceTracker
+from broker.wire.revocation.ocsp import OCSPRefusal
 
 
 def find_doubt(publishing: PublishingState, caller: Moment) -> OCSPRefusal:
@@ -99,7 +99,7 @@ def _is_merge_awaited(publishing: PublishingState, now_ms: Millis) -> bool:
     )
 
 
-def _is_known_off(attendance: Attendance, host: str) -> bool:
+def _is_known_off(attendance: HostAbsenceTracker, host: str) -> bool:
     """The age of a heartbeat is no evidence, because after a rollback all of them are old."""
     return host in attendance.stopped or attendance.sole_peer not in {"", host}
 

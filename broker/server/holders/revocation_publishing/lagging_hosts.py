@@ -16,8 +16,8 @@ from broker.server.engine.peers.presence import (
 from broker.server.holders.revocation_publishing import proxy_checks
 from broker.server.holders.revocation_publishing.positions import SSH_HOST_EVENT
 from broker.server.holders.revocation_publishing.state import PublishingState
-from broker.wire.problems import Action, Problem, ProblemCode, build_problem
-from broker.wire.renewal import CRL_REISSUE_BITS
+from broker.wire.hosts.renewal import CRL_REISSUE_BITS
+from broker.wire.monitoring.problems import Action, Problem, ProblemCode, build_problem
 
 GRACE_S = 60
 """A healthy host has a revocation well within this time."""

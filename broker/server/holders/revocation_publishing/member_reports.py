@@ -28,10 +28,10 @@ from broker.server.engine.node.logic.revocations import (
 from broker.server.engine.peers.peer_auth import authorize_member, reject_revoked_peer
 from broker.server.holders.revocation_publishing.state import PublishingState
 from broker.server.rules.pki.crl import list_crl_serials, verify_crl
-from broker.wire import revocation_reports as wire
 from broker.wire.base import Ack
+from broker.wire.hosts.roster import AuthenticatedPeer
 from broker.wire.ids import Service
-from broker.wire.roster import AuthenticatedPeer
+from broker.wire.revocation import reports as wire
 
 REPORT_QUOTA = RateQuota(16, 5_000)
 """Reports per member, and for all unknown hosts. Each takes a signature check and a scan."""

@@ -26,8 +26,8 @@ from broker.server.rules.pki import ocsp
 from broker.server.rules.pki.authority import compute_sha256_fingerprint
 from broker.server.rules.pki.issuer import Issuer
 from broker.wire.ids import Service
-from broker.wire.ocsp import GetOCSPResponse, OCSPReply
-from broker.wire.problems import Action, Problem, ProblemCode, build_problem
+from broker.wire.monitoring.problems import Action, Problem, ProblemCode, build_problem
+from broker.wire.revocation.ocsp import GetOCSPResponse, OCSPReply
 
 
 @handler(by=Service.GATEWAY)

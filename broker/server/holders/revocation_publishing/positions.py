@@ -4,7 +4,7 @@ from collections.abc import Iterable
 
 from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.sql_common import decode_and_unwrap_record
-from broker.wire import facts
+from broker.wire.journal import facts
 
 SSH_HOST_EVENT = "ssh.revoked host"
 """Kept apart from `ssh.revoked`, because clients enforce it and not sshd."""

@@ -17,10 +17,10 @@ from broker.server.engine.peers import peer_auth
 from broker.server.engine.peers.presence import compute_heartbeat_timeout_s, has_reported_since
 from broker.server.holders.revocation_publishing.state import PublishingState
 from broker.server.rules.pki import ssh_identities
-from broker.wire import revocation_checks as wire
 from broker.wire.base import Ack
 from broker.wire.events import DeploymentsChanged
 from broker.wire.ids import Service
+from broker.wire.revocation import checks as wire
 
 HOLDERS_MAX = 12_000
 BLOCKS_MAX = 2_000

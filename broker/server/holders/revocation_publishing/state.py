@@ -9,7 +9,7 @@ from broker.server.engine.core.state import CoreState
 from broker.server.engine.core.subsystem import Subsystem
 from broker.server.engine.node.state import NodeState
 from broker.server.holders.revocation_publishing.positions import RevocationPositions
-from broker.wire.revocation_checks import ReportSites
+from broker.wire.revocation.checks import ReportSites
 
 
 class PublishingState(Subsystem):

@@ -21,8 +21,8 @@ from broker.server.rules.pki.chain import (
     is_newer_certificate,
     parse_der_certificate,
 )
-from broker.wire import enrollment as wire
 from broker.wire.codec import encode_untagged_struct
+from broker.wire.hosts import enrollment as wire
 from broker.wire.ids import Service
 
 PART_BYTES = 900_000

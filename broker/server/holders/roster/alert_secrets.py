@@ -5,7 +5,7 @@ from broker.server.cluster.replication import theft_reviews
 from broker.server.engine.node.state import NodeState
 from broker.server.engine.peers import presence
 from broker.server.ledger.rows import MemberRow
-from broker.wire.roster import KnownAlertSecrets
+from broker.wire.hosts.roster import KnownAlertSecrets
 
 
 def describe(node: NodeState, member: MemberRow) -> KnownAlertSecrets:

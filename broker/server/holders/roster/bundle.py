@@ -18,12 +18,12 @@ from broker.server.holders.roster.state import RosterState
 from broker.server.rules.failover_election.inputs import PeerObservation
 from broker.server.rules.pki.authority import compute_sha256_fingerprint, pem_to_der
 from broker.server.rules.pki.chain import is_newer_certificate
-from broker.wire import enrollment
-from broker.wire import roster as wire
-from broker.wire.backup import OfferTrustBundle
+from broker.wire.cluster.backup import OfferTrustBundle
+from broker.wire.cluster.signed_statements import SignedStatementGossip
 from broker.wire.events import BundleChanged, RoleChanged
+from broker.wire.hosts import enrollment
+from broker.wire.hosts import roster as wire
 from broker.wire.ids import Service
-from broker.wire.signed_statements import SignedStatementGossip
 
 
 @handler(by=Service.GATEWAY)

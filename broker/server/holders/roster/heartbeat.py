@@ -71,11 +71,7 @@ from broker.server.rules.policy.rules import validate_endpoint
 from broker.wire.base import Ack
 from broker.wire.codec import encode_untagged_struct
 from broker.wire.events import BundleChanged, RoleChanged, RosterSyncRequested
-from broker.wire.fact_levels import CURRENT_LEVEL
-from broker.wire.facts import MemberEndpointOrKeyChanged
-from broker.wire.ids import Service
-from broker.wire.node import UNREACHABLE_KEY_HOLDERS_MAX, NodeEndpoint
-from broker.wire.roster import (
+from broker.wire.hosts.roster import (
     AuthenticatedPeer,
     GetHeartbeatPlan,
     HeartbeatAnswer,
@@ -86,6 +82,10 @@ from broker.wire.roster import (
     WhoAmI,
     WhoAmIAnswer,
 )
+from broker.wire.ids import Service
+from broker.wire.journal.fact_levels import CURRENT_LEVEL
+from broker.wire.journal.facts import MemberEndpointOrKeyChanged
+from broker.wire.node import UNREACHABLE_KEY_HOLDERS_MAX, NodeEndpoint
 
 ENDPOINT_CHANGE_INTERVAL_MS = 10_000
 """Minimum interval between journaled endpoint changes for one member."""

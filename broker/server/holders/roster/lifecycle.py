@@ -50,21 +50,21 @@ from broker.server.rules.policy.names import (
     validate_joining_host_name,
 )
 from broker.server.rules.policy.rules import build_policy_allowed_host_sans, require_sans_allowed
-from broker.wire import roster as wire
 from broker.wire.base import Ack
+from broker.wire.cluster.signed_statements import MemberNameStatement, SignedMemberName
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.events import RoleChanged, WorkAvailable
-from broker.wire.facts import (
+from broker.wire.hostname import truncate_name_with_hash_suffix
+from broker.wire.hosts import roster as wire
+from broker.wire.ids import Service
+from broker.wire.journal.facts import (
     MemberRenamed,
     MemberRevoked,
     RenewalRequested,
     RevokedHostNameUnblocked,
 )
-from broker.wire.hostname import truncate_name_with_hash_suffix
-from broker.wire.ids import Service
 from broker.wire.node import Membership
 from broker.wire.reasons import Reason
-from broker.wire.signed_statements import MemberNameStatement, SignedMemberName
 
 LOCAL_NAME = "name"
 

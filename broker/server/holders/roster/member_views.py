@@ -22,7 +22,11 @@ from broker.server.holders.renewal_scheduling import deployment_reports, due_ren
 from broker.server.holders.roster.state import RosterState
 from broker.server.ledger.rows import CertificateRow, MemberRow
 from broker.server.rules.policy.renewal_schedule import compute_renewal_due_time
-from broker.wire.expiry_dates import EarliestHostExpiry, ExpiryDates, find_earliest_expiry
+from broker.wire.certificates.expiry_dates import (
+    EarliestHostExpiry,
+    ExpiryDates,
+    find_earliest_expiry,
+)
 from broker.wire.ids import Role
 from broker.wire.node import MemberListEntry
 

@@ -26,15 +26,15 @@ from broker.server.engine.peers.presence import compute_possibly_online_timeout_
 from broker.server.holders.roster import alert_secrets, replacement
 from broker.server.holders.roster.member_views import MemberSummaryBuilder, build_member_summary
 from broker.server.holders.roster.state import RosterState
-from broker.server.ledger.roster_queries import NEVER
+from broker.server.ledger.queries.roster import NEVER
 from broker.server.ledger.rows import CertificateRow, MemberRow
-from broker.wire import roster as wire
-from broker.wire.expiry_dates import find_earliest_expiry
-from broker.wire.facts import MemberRevoked
-from broker.wire.facts_revocation import THEFT_REASON, is_theft
+from broker.wire.certificates.expiry_dates import find_earliest_expiry
+from broker.wire.hosts import roster as wire
 from broker.wire.ids import Service
+from broker.wire.journal.facts import MemberRevoked
+from broker.wire.journal.records.revocation import THEFT_REASON, is_theft
 from broker.wire.node import MemberListEntry
-from broker.wire.ssh_formats import format_fingerprint
+from broker.wire.people.ssh_formats import format_fingerprint
 
 HOSTS_MAX = 200
 """Maximum number of host names in each list of a reply."""

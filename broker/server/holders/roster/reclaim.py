@@ -18,9 +18,9 @@ from broker.server.holders.roster.state import RosterState
 from broker.server.ledger.rows import MemberRow
 from broker.server.rules.pki.recovery_kit import parse_recovery_secret
 from broker.server.rules.pki.seal import unlock_ca_keys_with_recovery_secret
+from broker.wire.cluster.reclaim import ReclaimCA, ReclaimView
+from broker.wire.hosts.replacement import ReplacementStep, ServiceSteps
 from broker.wire.ids import Service
-from broker.wire.reclaim import ReclaimCA, ReclaimView
-from broker.wire.replacement import ReplacementStep, ServiceSteps
 
 
 @handler(by=Service.CONSOLE, decision=True, forward=False)

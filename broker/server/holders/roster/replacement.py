@@ -28,10 +28,10 @@ from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.rows import GuestRow, MemberRow, MeshRow
 from broker.server.rules.policy.names import make_host_domain_name
 from broker.server.rules.policy.rules import build_policy_allowed_host_sans
-from broker.wire.deployments import CHECK_SITES_MAX, DeploymentReport, Duties
-from broker.wire.facts import StandbyRemoved
+from broker.wire.certificates.deployments import CHECK_SITES_MAX, DeploymentReport, Duties
 from broker.wire.hostname import is_ip_address
-from broker.wire.replacement import ReplacementStep, ServiceSetup, ServiceSteps
+from broker.wire.hosts.replacement import ReplacementStep, ServiceSetup, ServiceSteps
+from broker.wire.journal.facts import StandbyRemoved
 
 COMMANDS_LENGTH_MAX = 262_144
 """Keeps the reply within a message, however many services and names a host has."""

@@ -12,10 +12,14 @@ from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
 from broker.server.holders.roster.state import RosterState
 from broker.wire.base import Ack
-from broker.wire.dashboard import CheckDashboardSession, DashboardSession, ReportDashboardSessions
 from broker.wire.events import DeploymentsChanged
 from broker.wire.ids import SESSION_NAMES_MAX, Service
-from broker.wire.operator_names import NAME_LENGTH_MAX, get_person
+from broker.wire.people.dashboard import (
+    CheckDashboardSession,
+    DashboardSession,
+    ReportDashboardSessions,
+)
+from broker.wire.people.operator_names import NAME_LENGTH_MAX, get_person
 
 REPORT_TTL_MS = 10_000
 

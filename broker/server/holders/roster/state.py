@@ -19,10 +19,10 @@ from broker.server.holders.renewal_scheduling.state import RenewalState
 from broker.server.holders.revocation_publishing.positions import RevocationPositions
 from broker.server.holders.revocation_publishing.state import PublishingState
 from broker.server.ledger.rows import MemberRow
-from broker.wire.backup_copies import CopyOffer, CopyReport
-from broker.wire.dashboard import DashboardSession
-from broker.wire.reporters import ReporterStatus, TargetOffer
-from broker.wire.roster import RecordHeartbeat
+from broker.wire.cluster.backup_copies import CopyOffer, CopyReport
+from broker.wire.hosts.roster import RecordHeartbeat
+from broker.wire.monitoring.reporters import ReporterStatus, TargetOffer
+from broker.wire.people.dashboard import DashboardSession
 
 
 class RosterState(Subsystem):

@@ -17,16 +17,16 @@ from broker.server.engine.peers import standby_levels
 from broker.server.engine.peers.presence import compute_heartbeat_timeout_s
 from broker.server.holders.revocation_publishing import certainty
 from broker.server.holders.roster.state import RosterState
-from broker.server.ledger.ssh import SSHCertificateRow
+from broker.server.ledger.features.ssh import SSHCertificateRow
 from broker.server.rules.pki.authority import compute_sha256_fingerprint
 from broker.server.rules.pki.issuer import Issuer
 from broker.server.rules.pki.ssh import get_ssh_ca_public_key
-from broker.wire import facts_ssh
 from broker.wire.events import BundleChanged, WorkAvailable
+from broker.wire.hosts.roster import TrustBundleContents
 from broker.wire.ids import Service
-from broker.wire.roster import TrustBundleContents
-from broker.wire.ssh import GetSSHTrust, SSHTrustView
-from broker.wire.ssh_trust import RevokedSSHSerial, SSHAuthority, SSHUsage
+from broker.wire.journal.records import ssh as facts_ssh
+from broker.wire.people.ssh import GetSSHTrust, SSHTrustView
+from broker.wire.people.ssh_trust import RevokedSSHSerial, SSHAuthority, SSHUsage
 
 ACTOR = "broker"
 SERIAL_BYTES = 8

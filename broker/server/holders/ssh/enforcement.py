@@ -11,7 +11,7 @@ from broker.server.engine.peers.presence import (
     list_unreported_key_holders,
 )
 from broker.server.holders.roster.members import HOSTS_MAX
-from broker.wire.ssh_trust import UNCHECKED, SSHHostReport, SSHUsage
+from broker.wire.people.ssh_trust import UNCHECKED, SSHHostReport, SSHUsage
 
 FORMER_HOSTS_MAX = 20
 _State = Literal["enforcing", "lacking", "away", "unverified", "ignoring", "unaffected"]

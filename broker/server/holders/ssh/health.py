@@ -7,9 +7,9 @@ from collections.abc import Iterator
 
 from broker.server.authority.revocation.ssh_trust import is_ssh_ca_key_revoked
 from broker.server.engine.node.state import NodeState
-from broker.server.ledger.inventory import CertificateFilter, InventoryRow
-from broker.wire.inventory import HolderKind
-from broker.wire.problems import HealthProblem, Problem, ProblemCode
+from broker.server.ledger.queries.inventory import CertificateFilter, InventoryRow
+from broker.wire.certificates.inventory import HolderKind
+from broker.wire.monitoring.problems import HealthProblem, Problem, ProblemCode
 
 LISTED_MAX = 64
 EXPIRY_WARNING_S = 14 * 86_400

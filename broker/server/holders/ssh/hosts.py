@@ -14,15 +14,15 @@ from broker.server.engine.core.handler import handler
 from broker.server.engine.peers.peer_auth import authorize_requesting_member
 from broker.server.holders.roster.state import RosterState
 from broker.server.holders.ssh import authority
+from broker.server.ledger.features.ssh import SSHCertificateRow
 from broker.server.ledger.rows import MemberRow, MeshRow
-from broker.server.ledger.ssh import SSHCertificateRow
 from broker.server.rules.pki.profile import parse_ip_san
 from broker.server.rules.pki.ssh import SSHProfile, sign_ssh_certificate
 from broker.server.rules.pki.ssh_identities import make_host_key_id
 from broker.server.rules.policy.rules import find_disallowed_sans
-from broker.wire.facts_ssh import SSHHostCertified, SSHHostKeysProven
 from broker.wire.ids import Service
-from broker.wire.ssh import CertifySSHHost, SSHHostCertificate
+from broker.wire.journal.records.ssh import SSHHostCertified, SSHHostKeysProven
+from broker.wire.people.ssh import CertifySSHHost, SSHHostCertificate
 
 LIFETIME_S_MIN = 7 * 86_400
 """Hosts check only hourly, and an operator needs SSH to repair the CA during an outage."""

@@ -22,12 +22,12 @@ from broker.server.holders.roster.state import RosterState
 from broker.server.holders.ssh import authority, enforcement
 from broker.server.ledger.ledger import Ledger
 from broker.server.rules.pki.ssh_identities import choose_last_revoked_serial
-from broker.wire import ssh as wire
 from broker.wire.events import WorkAvailable
-from broker.wire.facts_ssh import SSHLabelRevoked, SSHRevoked
 from broker.wire.ids import Service
-from broker.wire.ssh_formats import format_fingerprint, hash_ca_key
-from broker.wire.ssh_trust import SSHUsage
+from broker.wire.journal.records.ssh import SSHLabelRevoked, SSHRevoked
+from broker.wire.people import ssh as wire
+from broker.wire.people.ssh_formats import format_fingerprint, hash_ca_key
+from broker.wire.people.ssh_trust import SSHUsage
 
 FINGERPRINTS_MAX = 200
 

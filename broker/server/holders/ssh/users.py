@@ -17,16 +17,16 @@ from broker.server.engine.node.state import NodeState
 from broker.server.engine.peers import presence
 from broker.server.holders.roster.state import RosterState
 from broker.server.holders.ssh import authority
-from broker.server.ledger.ssh import SSHCertificateRow
+from broker.server.ledger.features.ssh import SSHCertificateRow
 from broker.server.rules.pki import ssh_identities
 from broker.server.rules.pki.ssh import SSHProfile, sign_ssh_certificate
-from broker.wire import ssh as wire
-from broker.wire.access import AccessKind
-from broker.wire.deployments import PROBLEM_STATES, judge_report
-from broker.wire.facts_ssh import SSHRevoked, SSHUserCertified
+from broker.wire.certificates.deployments import PROBLEM_STATES, judge_report
 from broker.wire.ids import Service
-from broker.wire.ssh_formats import format_fingerprint
-from broker.wire.ssh_trust import UNCHECKED, RevokedSSHSerial, SSHHostReport
+from broker.wire.journal.records.ssh import SSHRevoked, SSHUserCertified
+from broker.wire.people import ssh as wire
+from broker.wire.people.access import AccessKind
+from broker.wire.people.ssh_formats import format_fingerprint
+from broker.wire.people.ssh_trust import UNCHECKED, RevokedSSHSerial, SSHHostReport
 
 PAGE_MAX = 40
 """A host certificate can have 16 KB of names, and a reply must stay below 1 MiB."""

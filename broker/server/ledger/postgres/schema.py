@@ -5,7 +5,7 @@ start at the same time.
 """
 
 from broker.common.errors import ConflictError, LedgerDamagedError
-from broker.server.ledger.incarnation import (
+from broker.server.ledger.local.incarnation import (
     FIRST_TERM,
     init_journal_head,
     init_ledger_copy_id_and_term,

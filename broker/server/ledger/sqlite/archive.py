@@ -19,11 +19,11 @@ import msgspec
 
 from broker.common.errors import LedgerDamagedError, StorageError
 from broker.common.runtime.files import create_empty_file, fsync_directory
-from broker.server.ledger import journal_pages
+from broker.server.ledger.journal import pages as journal_pages
 from broker.server.ledger.rows import JournalRow
 from broker.server.ledger.sqlite.copy import require_space_for_copy
-from broker.wire.hash_chain import GENESIS
-from broker.wire.replication import JournalPosition, ReplicatedJournalEntry
+from broker.wire.cluster.replication import JournalPosition, ReplicatedJournalEntry
+from broker.wire.journal.hash_chain import GENESIS
 
 ARCHIVE_SUFFIX = ".archive"
 SEGMENT_ROWS = 1024

@@ -14,8 +14,8 @@ from pathlib import Path
 from tempfile import TemporaryFile
 
 from broker.common.errors import LedgerDamagedError, MeshError, StorageError
-from broker.server.ledger import journal
 from broker.server.ledger.backend import NOTHING_WRITTEN, ServeReads
+from broker.server.ledger.journal import chain as journal
 from broker.server.ledger.rows import JournalHead
 from broker.server.ledger.sqlite import file
 from broker.server.ledger.sqlite.archive import SQLiteJournalArchive

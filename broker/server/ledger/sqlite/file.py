@@ -14,8 +14,9 @@ from urllib.parse import quote
 
 from broker.common.errors import LOST_NODE_HINT, LedgerDamagedError, MeshError, StorageError
 from broker.common.runtime.files import create_empty_file, fsync_path
-from broker.server.ledger import incarnation, schema
-from broker.server.ledger.journal import ChainVerificationResult, has_row, verify_hash_chain
+from broker.server.ledger import schema
+from broker.server.ledger.journal.chain import ChainVerificationResult, has_row, verify_hash_chain
+from broker.server.ledger.local import incarnation
 from broker.server.ledger.rows import JournalHead
 from broker.server.ledger.sqlite import pre_upgrade_backup
 from broker.server.ledger.sqlite.archive import SQLiteJournalArchive

@@ -20,7 +20,7 @@ from urllib.parse import quote
 from broker.common.clock import wall_clock_s
 from broker.common.errors import StorageError
 from broker.common.runtime.files import create_empty_file, fsync_path
-from broker.server.ledger import journal
+from broker.server.ledger.journal import chain as journal
 
 BACKUPS_MAX = 2
 """Backups to keep per schema version. Older ones hold a prefix of the same journal."""

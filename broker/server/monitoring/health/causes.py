@@ -16,10 +16,10 @@ from broker.server.engine.peers import presence
 from broker.server.monitoring.health import hosts, unreachable_primary
 from broker.server.monitoring.health.finding import Finding, Notice, attach, delegate, list_notices
 from broker.server.monitoring.health.state import HealthState
-from broker.wire.failover import get_state_code
+from broker.wire.cluster.failover import get_state_code
 from broker.wire.ids import Service
-from broker.wire.problems import Action, Problem
-from broker.wire.problems import ProblemCode as Code
+from broker.wire.monitoring.problems import Action, Problem
+from broker.wire.monitoring.problems import ProblemCode as Code
 
 PROMOTE = "certmesh standby promote"
 _OF_STANDBY = frozenset({Code.MEMBER_OFFLINE, Code.STANDBY_INCOMPLETE, Code.STANDBY_NOT_READY})

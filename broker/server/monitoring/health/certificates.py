@@ -27,10 +27,10 @@ from broker.server.monitoring.health.finding import (
 from broker.server.monitoring.health.state import HealthState
 from broker.server.rules.policy import expired_grace
 from broker.wire.ids import Service
+from broker.wire.monitoring.notifications import NoticeEvent
+from broker.wire.monitoring.problems import Action, Problem, build_problem
+from broker.wire.monitoring.problems import ProblemCode as Code
 from broker.wire.node import MemberListEntry
-from broker.wire.notifications import NoticeEvent
-from broker.wire.problems import Action, Problem, build_problem
-from broker.wire.problems import ProblemCode as Code
 
 HOSTS_MAX = 64
 EXPIRY_STEPS_S = (30 * DAY_S, 14 * DAY_S, 7 * DAY_S, DAY_S)

@@ -30,13 +30,13 @@ from broker.server.engine.peers.deployments import find_objections, list_watched
 from broker.server.holders.roster.member_views import MemberSummaryBuilder, build_local_node_summary
 from broker.server.holders.roster.state import RosterState
 from broker.server.monitoring.health import hosts, removal
-from broker.wire import deployments
-from broker.wire.approval import SERVICE_METHOD
-from broker.wire.fact_levels import ROOT_KEY_LEVEL
+from broker.wire.certificates import deployments
+from broker.wire.hosts.approval import SERVICE_METHOD
 from broker.wire.ids import Service
+from broker.wire.journal.fact_levels import ROOT_KEY_LEVEL
+from broker.wire.monitoring.problems import Action
 from broker.wire.node import MemberListEntry
-from broker.wire.problems import Action
-from broker.wire.ssh_trust import SSHHostReport
+from broker.wire.people.ssh_trust import SSHHostReport
 
 HOSTS_MAX = 64
 """Limit on the hosts of one page."""

@@ -10,8 +10,8 @@ from broker.common.units import UnixSeconds
 from broker.server.holders.guests import served
 from broker.server.monitoring.health.finding import DEVICE_PREFIX, Finding, Notice, Outcome, attach
 from broker.server.monitoring.health.state import HealthState
-from broker.wire.guests import PROBE_PROBLEMS
-from broker.wire.problems import Action, ProblemCode, build_problem
+from broker.wire.certificates.guests import PROBE_PROBLEMS
+from broker.wire.monitoring.problems import Action, ProblemCode, build_problem
 
 DEVICES_MAX = 256
 FOREIGN_CHECKS_MIN = 2

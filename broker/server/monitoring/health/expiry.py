@@ -11,8 +11,8 @@ from broker.server.holders.ssh.health import find_expiring_user_certificates
 from broker.server.monitoring.health import devices
 from broker.server.monitoring.health.finding import Finding, Notice
 from broker.server.monitoring.health.state import HealthState
-from broker.wire.problems import Action, HealthProblem, build_problem
-from broker.wire.problems import ProblemCode as Code
+from broker.wire.monitoring.problems import Action, HealthProblem, build_problem
+from broker.wire.monitoring.problems import ProblemCode as Code
 
 CA_SUBJECT = "ca"
 EXTERNAL_ROOT_SUBJECT = "root from outside"

@@ -5,8 +5,8 @@ from typing import Literal, NamedTuple
 
 from msgspec.structs import asdict, replace
 
-from broker.wire.notifications import NoticeEvent
-from broker.wire.problems import HealthProblem, Problem
+from broker.wire.monitoring.notifications import NoticeEvent
+from broker.wire.monitoring.problems import HealthProblem, Problem
 
 DEVICE_PREFIX = "guest:"
 SERVICE_PREFIX = "service:"

@@ -52,11 +52,17 @@ from broker.server.monitoring.health.finding import Finding, Notice, attach, lis
 from broker.server.monitoring.health.state import HealthState
 from broker.server.monitoring.shared_settings.standby_differences import iter_alert_warnings
 from broker.server.rules.failover_election.phases import Phase
-from broker.wire.deployments import Deployment
-from broker.wire.failover import get_state_code
+from broker.wire.certificates.deployments import Deployment
+from broker.wire.cluster.failover import get_state_code
+from broker.wire.monitoring.problems import (
+    Action,
+    HealthProblem,
+    Problem,
+    ProblemCode,
+    build_problem,
+)
 from broker.wire.node import OutageToleranceView
-from broker.wire.problems import Action, HealthProblem, Problem, ProblemCode, build_problem
-from broker.wire.watchdog import SupervisedProcessEntry
+from broker.wire.processes.watchdog import SupervisedProcessEntry
 
 UNKNOWN_HOSTS_SHOWN = 4
 DOWN_STATES = frozenset({"FATAL", "BACKOFF", "EXITED", "STOPPED", "UNKNOWN"})

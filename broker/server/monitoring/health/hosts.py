@@ -18,7 +18,7 @@ from broker.server.ledger.rows import MemberRow
 from broker.server.monitoring.health.finding import Finding, delegate
 from broker.server.monitoring.health.rules import get_rule
 from broker.server.monitoring.health.state import HealthState
-from broker.wire.deployments import (
+from broker.wire.certificates.deployments import (
     CHECK_SITES_MAX,
     DEFAULT_CHECK_ADDRESS,
     HOST_PROBLEMS_MAX,
@@ -26,8 +26,8 @@ from broker.wire.deployments import (
     HostReport,
 )
 from broker.wire.ids import Service
-from broker.wire.problems import Action, HealthProblem, Problem, build_problem
-from broker.wire.problems import ProblemCode as Code
+from broker.wire.monitoring.problems import Action, HealthProblem, Problem, build_problem
+from broker.wire.monitoring.problems import ProblemCode as Code
 
 HOSTS_MAX = 256
 CHECK_SILENCE_MS = 20_000

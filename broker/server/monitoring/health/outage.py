@@ -17,15 +17,15 @@ from broker.server.authority.names.policy import get_issuing_ca_constraints
 from broker.server.engine.peers import absence, service_lifetimes
 from broker.server.engine.peers.deployed_expiries import DeployedExpiry, find_first_of_active_member
 from broker.server.holders.roster.member_views import MemberSummaryBuilder
-from broker.server.ledger.roster_queries import NEVER
+from broker.server.ledger.queries.roster import NEVER
 from broker.server.ledger.rows import CertificateRow, MemberRow, MeshRow
 from broker.server.monitoring.health.state import HealthState
 from broker.server.rules.policy.ca_outage_budget import (
     assess_outage_tolerance,
     suggest_fix_for_service,
 )
+from broker.wire.authority.policy import Policy
 from broker.wire.node import MemberListEntry, OutageToleranceView
-from broker.wire.policy import Policy
 
 CRL_CANDIDATES_MAX = 64
 """Maximum number of members examined for an early CRL expiry. Some may have left the mesh."""

@@ -9,7 +9,7 @@ from broker.server.engine.core.caller import Moment
 from broker.server.monitoring.health import certificates, devices, roles, services
 from broker.server.monitoring.health.finding import DEVICE_PREFIX, SERVICE_PREFIX, Outcome
 from broker.server.monitoring.health.state import HealthState
-from broker.wire.notifications import NoticeEvent
+from broker.wire.monitoring.notifications import NoticeEvent
 
 OF_CERTIFICATES: tuple[NoticeEvent, ...] = (
     "renewal.failed",

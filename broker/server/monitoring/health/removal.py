@@ -20,9 +20,9 @@ from broker.server.engine.node.state import NodeState
 from broker.server.monitoring.health.finding import Finding, attach
 from broker.server.monitoring.health.rules import get_rule
 from broker.server.monitoring.health.state import HealthState
-from broker.wire.deployments import Deployment
-from broker.wire.problems import Action, Problem, build_problem
-from broker.wire.problems import ProblemCode as Code
+from broker.wire.certificates.deployments import Deployment
+from broker.wire.monitoring.problems import Action, Problem, build_problem
+from broker.wire.monitoring.problems import ProblemCode as Code
 
 RECLAIM = Action(
     "certmesh ca reclaim", advice="if that was a mistake, switch that machine off, and run here"

@@ -14,11 +14,11 @@ from broker.server.holders.acme.account_approval import APPROVAL_METHOD as ACME_
 from broker.server.monitoring.health import hosts
 from broker.server.monitoring.health.finding import Finding, Notice, attach
 from broker.server.monitoring.health.state import HealthState
-from broker.wire.approval import SERVICE_METHOD
-from broker.wire.deployments import Deployment
-from broker.wire.failover import StandbyListEntry
-from broker.wire.problems import Action, build_problem
-from broker.wire.problems import ProblemCode as Code
+from broker.wire.certificates.deployments import Deployment
+from broker.wire.cluster.failover import StandbyListEntry
+from broker.wire.hosts.approval import SERVICE_METHOD
+from broker.wire.monitoring.problems import Action, build_problem
+from broker.wire.monitoring.problems import ProblemCode as Code
 
 APPROVALS_MAX = 256
 APPROVAL_DELAY_S = 2

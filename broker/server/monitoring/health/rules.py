@@ -8,9 +8,9 @@ from collections.abc import Mapping
 from typing import Literal, NamedTuple
 
 from broker.common.units import DAY_S, HOUR_S
-from broker.wire.notifications import NoticeEvent, Severity
-from broker.wire.problems import Action
-from broker.wire.problems import ProblemCode as Code
+from broker.wire.monitoring.notifications import NoticeEvent, Severity
+from broker.wire.monitoring.problems import Action
+from broker.wire.monitoring.problems import ProblemCode as Code
 
 Scope = Literal["mesh", "holders", "node", "local"]
 """Who finds a problem, and who else learns of it.

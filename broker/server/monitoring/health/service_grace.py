@@ -16,7 +16,7 @@ from broker.server.monitoring.health.finding import SERVICE_PREFIX, Notice, pars
 from broker.server.monitoring.health.hosts import HOSTS_MAX
 from broker.server.monitoring.health.state import HealthState
 from broker.server.rules.policy import expired_grace
-from broker.wire.deployments import DeploymentReport, judge_report
+from broker.wire.certificates.deployments import DeploymentReport, judge_report
 
 RETRY_S = 50
 """A primary refuses renewals while it starts or takes over, so the first retry gets its chance."""

@@ -29,10 +29,10 @@ from broker.server.monitoring.health.finding import (
     parse_service_subject,
 )
 from broker.server.monitoring.health.state import HealthState
-from broker.wire.deployments import DEPLOYMENTS_MAX, Deployment, judge_report
-from broker.wire.notifications import NoticeEvent
-from broker.wire.problems import ProblemCode as Code
-from broker.wire.ssh_trust import UNCHECKED
+from broker.wire.certificates.deployments import DEPLOYMENTS_MAX, Deployment, judge_report
+from broker.wire.monitoring.notifications import NoticeEvent
+from broker.wire.monitoring.problems import ProblemCode as Code
+from broker.wire.people.ssh_trust import UNCHECKED
 
 SSH_DELAY_MS = 60_000
 """A host also reports a problem while `certmesh ssh enable` or `disable` is running on it."""

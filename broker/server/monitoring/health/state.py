@@ -18,7 +18,7 @@ from broker.server.holders.guests.state import GuestState
 from broker.server.holders.renewal_scheduling.state import RenewalState
 from broker.server.holders.roster.state import RosterState
 from broker.server.monitoring.shared_settings.state import SharingState
-from broker.wire.problems import HealthProblem
+from broker.wire.monitoring.problems import HealthProblem
 
 
 class HealthState(Subsystem):

@@ -18,15 +18,15 @@ from broker.server.cluster.replication import key_custody, theft_reviews
 from broker.server.cluster.replication.theft_reviews import Step
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Moment
+from broker.server.ledger.features.thefts import TheftRow
 from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.rows import MemberRow, RolloverRow
-from broker.server.ledger.thefts import TheftRow
 from broker.server.monitoring.health.finding import Finding
 from broker.server.monitoring.health.state import HealthState
 from broker.server.rules.pki.authority import compute_sha256_fingerprint
-from broker.wire.facts import TOTPRotated
-from broker.wire.failover_probes import SlotReport, SlotSummary
-from broker.wire.problems import Action, Problem, ProblemCode
+from broker.wire.cluster.failover_probes import SlotReport, SlotSummary
+from broker.wire.journal.facts import TOTPRotated
+from broker.wire.monitoring.problems import Action, Problem, ProblemCode
 
 ACTOR = "broker"
 HOSTS_LISTED_MAX = 3
@@ -92,7 +92,7 @@ def _find(health: HealthState) -> Theft | None:
     if not (holders := list(filter(None, map(ledger.member, member_ids)))):
         return None
     ends = filter(None, (key_custody.find_end(ledger, holder) for holder in holders))
-    cut_off_at = max((end.local_stamp.at for end in ends), default=rows[-1].at)
+    cut_off_at = max((end.local_logical_time.at for end in ends), default=rows[-1].at)
     return Theft(holders, [row for row in rows if row.step], cut_off_at)
 
 
@@ -239,10 +239,10 @@ def _has_new_totp_key(ledger: Ledger, pin: str) -> bool:
     """A key from before the switch, or from a merge, may be under the stolen wrapping key."""
     rollover = ledger.find_rollover_by_new_root_pin(pin)
     change = ledger.find_last_totp_change()
-    if rollover is None or change is None or change.stamp != change.local_stamp:
+    if rollover is None or change is None or change.logical_time != change.local_logical_time:
         return False
     is_new = isinstance(change.fact, TOTPRotated) and not change.fact.resealed
-    return is_new and change.stamp.sequence > rollover.switched_sequence
+    return is_new and change.logical_time.sequence > rollover.switched_sequence
 
 
 def _iter_slot_steps(health: HealthState, theft: Theft, pin: str) -> Iterator[Action]:

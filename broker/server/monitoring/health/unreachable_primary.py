@@ -13,8 +13,8 @@ from broker.server.monitoring.health.finding import Finding, attach, delegate, l
 from broker.server.monitoring.health.state import HealthState
 from broker.server.monitoring.shared_settings import lent_targets
 from broker.wire.ids import Service
-from broker.wire.problems import Action, Problem, build_problem
-from broker.wire.problems import ProblemCode as Code
+from broker.wire.monitoring.problems import Action, Problem, build_problem
+from broker.wire.monitoring.problems import ProblemCode as Code
 
 EFFECTS_SHOWN = 3
 _OF_OWN_RENEWAL = frozenset(

@@ -22,9 +22,15 @@ from broker.server.monitoring.health.finding import Finding, Notice, attach, lis
 from broker.server.monitoring.health.outage import build_outage_tolerance_view
 from broker.server.monitoring.health.rules import get_rule
 from broker.server.monitoring.health.state import HealthState
-from broker.wire.deployments import Deployment
+from broker.wire.certificates.deployments import Deployment
+from broker.wire.monitoring.problems import (
+    PROBLEMS_MAX,
+    Action,
+    HealthProblem,
+    Problem,
+    ProblemCode,
+)
 from broker.wire.node import HealthScope, OutageToleranceView
-from broker.wire.problems import PROBLEMS_MAX, Action, HealthProblem, Problem, ProblemCode
 
 FRESH_INTERVALS = 4
 ERROR_LOG_INTERVAL_MS = 600_000

@@ -8,8 +8,8 @@ from broker.server.engine.core.caller import Moment
 from broker.server.engine.node import clock
 from broker.server.monitoring.health.finding import Finding
 from broker.server.monitoring.health.state import HealthState
-from broker.wire.problems import Problem
-from broker.wire.problems import ProblemCode as Code
+from broker.wire.monitoring.problems import Problem
+from broker.wire.monitoring.problems import ProblemCode as Code
 
 _OF_DATES = frozenset(
     {

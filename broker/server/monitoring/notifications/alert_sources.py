@@ -11,7 +11,7 @@ from broker.common.units import UnixSeconds
 from broker.server.cluster.replication.reviews import describe_merge_conflict_review
 from broker.server.engine.core.batch import Batch
 from broker.server.ledger.ledger import Ledger
-from broker.server.ledger.notifications import AlertRow
+from broker.server.ledger.local.notifications import AlertRow
 from broker.server.monitoring.notifications import outbox
 from broker.server.monitoring.notifications.logic.alerts import (
     ALERTS_PER_EVENT_MAX,
@@ -20,9 +20,14 @@ from broker.server.monitoring.notifications.logic.alerts import (
     sanitize_line,
 )
 from broker.server.monitoring.notifications.state import NotificationState
-from broker.wire.facts import ACMEAccountBoundToGuest, InviteUsed
-from broker.wire.facts_failover import GAP_RULE, RECOVERY_RULES, RESTORED_SERVICE_RULE, THEFT_RULES
-from broker.wire.notifications import NoticeEvent
+from broker.wire.journal.facts import ACMEAccountBoundToGuest, InviteUsed
+from broker.wire.journal.records.failover import (
+    GAP_RULE,
+    RECOVERY_RULES,
+    RESTORED_SERVICE_RULE,
+    THEFT_RULES,
+)
+from broker.wire.monitoring.notifications import NoticeEvent
 
 ACCOUNT_EVENT: NoticeEvent = "guest.registered"
 ACCOUNT_ALERTS_MAX = 1_024

@@ -11,12 +11,12 @@ from typing import get_args
 from broker.common.units import Millis, UnixSeconds
 from broker.server.engine.core.batch import Batch
 from broker.server.ledger.ledger import Ledger
-from broker.server.ledger.notifications import AlertRow
+from broker.server.ledger.local.notifications import AlertRow
 from broker.server.monitoring.health.finding import SERVICE_PREFIX, Notice, parse_service_subject
 from broker.server.monitoring.health.recovery import OF_CERTIFICATES
 from broker.server.monitoring.notifications.logic.alerts import OWN_PROBLEM_PREFIX
 from broker.server.monitoring.notifications.state import NotificationState
-from broker.wire.notifications import SHARED_ALERTS_MAX, NoticeEvent, NotifiedAlert
+from broker.wire.monitoring.notifications import SHARED_ALERTS_MAX, NoticeEvent, NotifiedAlert
 
 EVENTS: tuple[NoticeEvent, ...] = get_args(NoticeEvent)
 

@@ -12,7 +12,7 @@ from broker.common.runtime.logs import log
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Moment
 from broker.server.ledger.ledger import Ledger
-from broker.server.ledger.notifications import AlertRow
+from broker.server.ledger.local.notifications import AlertRow
 from broker.server.monitoring.health import recovery, roles, service_grace, services
 from broker.server.monitoring.health.finding import DEVICE_PREFIX, Notice
 from broker.server.monitoring.health.verdict import HealthVerdict
@@ -25,7 +25,7 @@ from broker.server.monitoring.notifications.logic.alerts import (
     sanitize_line,
 )
 from broker.server.monitoring.notifications.state import NotificationState
-from broker.wire.notifications import NoticeEvent
+from broker.wire.monitoring.notifications import NoticeEvent
 
 SIBLING_WAIT_MS = 45_000
 """Each site of a server is probed within this time, so that all can share one notification."""

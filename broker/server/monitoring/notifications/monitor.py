@@ -8,13 +8,13 @@ from broker.common.units import Millis, UnixSeconds
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.peers import former_primaries
 from broker.server.ledger.ledger import Ledger
-from broker.server.ledger.notifications import AlertRow
+from broker.server.ledger.local.notifications import AlertRow
 from broker.server.monitoring.notifications import alert_sources, deduplication, outbox
 from broker.server.monitoring.notifications.logic import alerts
 from broker.server.monitoring.notifications.state import AlertScanAndRetryState, NotificationState
-from broker.wire import facts
 from broker.wire.codec import decode_journal_record
-from broker.wire.facts_failover import TWIN_CAUSE
+from broker.wire.journal import facts
+from broker.wire.journal.records.failover import TWIN_CAUSE
 
 LOCAL_READ_TO = "notices.read_to"
 SCAN_ROWS_MAX = 500

@@ -26,10 +26,10 @@ from broker.server.monitoring.notifications.logic import alerts
 from broker.server.monitoring.notifications.state import NotificationState
 from broker.server.monitoring.shared_settings import lent_targets
 from broker.wire.events import WorkAvailable
+from broker.wire.hosts.roster import HeartbeatAnswer
 from broker.wire.ids import Service
-from broker.wire.notifications import NoticeEvent, Notification
-from broker.wire.reporters import LENT_PREFIX, ReporterStatus, TargetOffer
-from broker.wire.roster import HeartbeatAnswer
+from broker.wire.monitoring.notifications import NoticeEvent, Notification
+from broker.wire.monitoring.reporters import LENT_PREFIX, ReporterStatus, TargetOffer
 
 LOCAL_KEY = "outage-report"
 HEARTBEAT_GAP_MS = 150_000

@@ -24,7 +24,7 @@ from broker.server.engine.core.handler import handler
 from broker.server.engine.processes.leases import make_wrong_result_type_error
 from broker.server.engine.processes.logic.lease import WorkLease
 from broker.server.engine.processes.state import Candidate, LeasableWorkCallbacks
-from broker.server.ledger.notifications import OutboxRow
+from broker.server.ledger.local.notifications import OutboxRow
 from broker.server.monitoring.health.finding import parse_service_subject
 from broker.server.monitoring.health.services import find_siblings
 from broker.server.monitoring.notifications.logic import delivery
@@ -38,15 +38,15 @@ from broker.server.monitoring.notifications.state import NotificationState
 from broker.server.monitoring.shared_settings import lent_targets
 from broker.wire.events import WorkAvailable
 from broker.wire.ids import Service
-from broker.wire.notifications import (
+from broker.wire.monitoring.notifications import (
     ListNotifications,
     NoticeEvent,
     Notification,
     NotificationsView,
     SendTestNotification,
 )
-from broker.wire.problems import ProblemCode
-from broker.wire.work import NotificationResult, SendNotification, WorkFailed, WorkResult
+from broker.wire.monitoring.problems import ProblemCode
+from broker.wire.processes.work import NotificationResult, SendNotification, WorkFailed, WorkResult
 
 WEBHOOK = "webhook"
 NOTIFICATION_ID_BYTES = 16

@@ -16,15 +16,15 @@ from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Moment
 from broker.server.engine.node.state import NodeState
 from broker.server.ledger.ledger import Ledger
-from broker.server.ledger.notifications import AlertRow
+from broker.server.ledger.local.notifications import AlertRow
 from broker.server.monitoring.health import hosts
 from broker.server.monitoring.health.rules import ROUTINE_S, AlertAfter, get_rule
 from broker.server.monitoring.health.verdict import HealthVerdict
 from broker.server.monitoring.notifications import outbox
 from broker.server.monitoring.notifications.logic import alerts
 from broker.server.monitoring.notifications.state import NotificationState
-from broker.wire.notifications import NoticeEvent
-from broker.wire.problems import HealthProblem, ProblemCode
+from broker.wire.monitoring.notifications import NoticeEvent
+from broker.wire.monitoring.problems import HealthProblem, ProblemCode
 
 RAISED: NoticeEvent = "problem.raised"
 RESOLVED: NoticeEvent = "problem.resolved"

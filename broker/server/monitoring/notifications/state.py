@@ -15,9 +15,9 @@ from broker.server.monitoring.notifications.logic.delivery import (
     NotificationRateLimitWindow,
     OutboxEntry,
 )
-from broker.wire.notifications import NoticeEvent
-from broker.wire.problems import HealthProblem
-from broker.wire.reporters import TargetOffer
+from broker.wire.monitoring.notifications import NoticeEvent
+from broker.wire.monitoring.problems import HealthProblem
+from broker.wire.monitoring.reporters import TargetOffer
 
 
 class AlertScanAndRetryState(msgspec.Struct):

@@ -13,7 +13,7 @@ from broker.common.units import Millis
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.state import StorageFailure
 from broker.server.ledger.ledger import Ledger
-from broker.server.ledger.notifications import OutboxRow
+from broker.server.ledger.local.notifications import OutboxRow
 from broker.server.monitoring.health import roles
 from broker.server.monitoring.notifications import outbox
 from broker.server.monitoring.notifications.logic.alerts import (
@@ -25,7 +25,7 @@ from broker.server.monitoring.notifications.logic.delivery import OutboxEntry
 from broker.server.monitoring.notifications.state import NotificationState
 from broker.wire.events import WorkAvailable
 from broker.wire.ids import Service
-from broker.wire.notifications import Notification
+from broker.wire.monitoring.notifications import Notification
 
 
 def update_storage_alert(notifications: NotificationState, batch: Batch, now_ms: Millis) -> None:

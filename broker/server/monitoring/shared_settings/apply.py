@@ -23,7 +23,7 @@ from broker.server.monitoring.shared_settings import store
 from broker.server.monitoring.shared_settings.state import SharingState
 from broker.wire.events import WorkAvailable
 from broker.wire.ids import Service
-from broker.wire.watchdog import PendingProcessRestart
+from broker.wire.processes.watchdog import PendingProcessRestart
 
 ACTOR = "broker"
 RETRY_DELAY_MS = 5_000

@@ -22,8 +22,8 @@ from broker.server.holders.acme.ca_hostname import certificate_has_name
 from broker.server.monitoring.shared_settings import apply
 from broker.server.monitoring.shared_settings.state import SharingState
 from broker.wire.ids import Service
-from broker.wire.sharing import FeatureReport
-from broker.wire.watchdog import ON_DEMAND_GROUPS
+from broker.wire.monitoring.sharing import FeatureReport
+from broker.wire.processes.watchdog import ON_DEMAND_GROUPS
 
 CRL_URL = "crl-url"
 """Reported like a feature, although it is part of the policy."""

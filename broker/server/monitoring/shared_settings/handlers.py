@@ -15,10 +15,10 @@ from broker.server.engine.core.handler import handler
 from broker.server.engine.peers import standby_levels
 from broker.server.monitoring.shared_settings import apply, feature_reports, lent_targets, store
 from broker.server.monitoring.shared_settings.state import SharingState
-from broker.wire import sharing as wire
-from broker.wire.facts import MemberDutiesChanged
-from broker.wire.facts_settings import SettingsShared
 from broker.wire.ids import Service
+from broker.wire.journal.facts import MemberDutiesChanged
+from broker.wire.journal.records.settings import SettingsShared
+from broker.wire.monitoring import sharing as wire
 from broker.wire.reasons import Reason
 
 UNCHANGED_HINT = "correct the value and try again; nothing was changed"

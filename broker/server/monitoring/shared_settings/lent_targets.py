@@ -11,7 +11,7 @@ from broker.common.settings import loading
 from broker.common.settings.sections import NotifySettings
 from broker.server.monitoring.shared_settings import apply, store
 from broker.server.monitoring.shared_settings.state import SharingState
-from broker.wire.reporters import LENT_PREFIX, LentTargets, TargetOffer
+from broker.wire.monitoring.reporters import LENT_PREFIX, LentTargets, TargetOffer
 
 
 def get_digest(sharing: SharingState) -> str:

@@ -31,10 +31,10 @@ from broker.server.engine.peers import (
 from broker.server.ledger.rows import MemberRow
 from broker.server.monitoring.shared_settings import apply, store
 from broker.server.monitoring.shared_settings.state import ReporterCandidate, SharingState
-from broker.wire import reporters as wire
-from broker.wire.facts import AlertTargetsLent, ReportersSet
+from broker.wire.hosts.roster import RecordHeartbeat
 from broker.wire.ids import Service
-from broker.wire.roster import RecordHeartbeat
+from broker.wire.journal.facts import AlertTargetsLent, ReportersSet
+from broker.wire.monitoring import reporters as wire
 
 CHECK_INTERVAL_MS = 2_000
 CANDIDATES_MAX = 64

@@ -7,8 +7,8 @@ from broker.common.settings.notify_targets import OPTION_KEYS
 from broker.common.units import Millis
 from broker.server.monitoring.shared_settings import apply, feature_reports
 from broker.server.monitoring.shared_settings.state import SharingState
-from broker.wire.problems import Action, Problem, ProblemCode, build_problem
-from broker.wire.sharing import FailoverGap, FeatureReport
+from broker.wire.monitoring.problems import Action, Problem, ProblemCode, build_problem
+from broker.wire.monitoring.sharing import FailoverGap, FeatureReport
 
 Reports = Sequence[FeatureReport]
 _OTHER_TITLES = {feature_reports.CRL_URL: "the CRL URL", "retiring-ca": "the retiring CA's CRL"}

@@ -19,8 +19,8 @@ from broker.common.settings import shared
 from broker.server.authority.keys.vault import write_key_slot_secret
 from broker.server.rules.pki import seal_format
 from broker.wire.base import RedactedRepr
-from broker.wire.facts_settings import SettingsShared, SettingValue
-from broker.wire.reporters import TargetOffer
+from broker.wire.journal.records.settings import SettingsShared, SettingValue
+from broker.wire.monitoring.reporters import TargetOffer
 
 PURPOSE = "shared settings"
 KEYS_MAX = 4

@@ -7,9 +7,9 @@ from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
 from broker.server.monitoring.status.state import StatusState
-from broker.wire import checklist as wire
 from broker.wire.base import Ack
 from broker.wire.ids import Service
+from broker.wire.monitoring import checklist as wire
 
 LOCAL_DISMISSED = "checklist-dismissed"
 NEW_FOR_S = 30 * DAY_S

@@ -11,18 +11,18 @@ from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import DEFERRED, Caller, DeferredReply
 from broker.server.engine.core.handler import handler
 from broker.server.engine.node.ledger_factory import audit_local_ledger
-from broker.server.ledger.audit import AuditReport
+from broker.server.ledger.journal.audit import AuditReport
 from broker.server.ledger.rows import MemberRow, MeshRow
 from broker.server.monitoring.health.findings import list_deployment_overview
 from broker.server.monitoring.health.outage import build_outage_tolerance_view
 from broker.server.monitoring.status.logic.compliance import ComplianceInputs, evaluate_compliance
 from broker.server.monitoring.status.state import StatusState
 from broker.server.rules.policy.rules import find_disallowed_sans
-from broker.wire.audit import ComplianceView, GetComplianceReport
+from broker.wire.authority.key_slots import UNATTENDED_SLOT_KINDS
 from broker.wire.base import ErrorReply
+from broker.wire.cluster.audit import ComplianceView, GetComplianceReport
 from broker.wire.codec import convert_error_to_reply
 from broker.wire.ids import Service
-from broker.wire.key_slots import UNATTENDED_SLOT_KINDS
 
 PAGE_SIZE = 500
 MEMBERS_MAX = 10_000

@@ -23,7 +23,7 @@ from broker.server.holders.guests.expiry import is_needed
 from broker.server.holders.renewal_scheduling.deployed_certificates import list_certificates_in_use
 from broker.server.holders.roster.member_views import build_local_node_summary
 from broker.server.holders.ssh import health as ssh
-from broker.server.ledger.metrics import MemberCountRow, MemberExpiryRow
+from broker.server.ledger.queries.metrics import MemberCountRow, MemberExpiryRow
 from broker.server.monitoring.health import verdict
 from broker.server.monitoring.health.deployments import iter_failing_ssh
 from broker.server.monitoring.health.outage import get_own_survival_time
@@ -32,9 +32,15 @@ from broker.server.monitoring.status.node import list_workers
 from broker.server.monitoring.status.state import StatusState
 from broker.server.rules.pki.chain import parse_der_certificate
 from broker.wire.ids import Service
-from broker.wire.metrics import GetMetrics, HostMetrics, Metric, MetricSample, MetricsView
+from broker.wire.monitoring.metrics import (
+    GetMetrics,
+    HostMetrics,
+    Metric,
+    MetricSample,
+    MetricsView,
+)
+from broker.wire.monitoring.notifications import Severity
 from broker.wire.node import ListWorkers, WorkersView
-from broker.wire.notifications import Severity
 
 PAGE_SIZE = 500
 """Counting one page takes 0.5 to 1 ms."""

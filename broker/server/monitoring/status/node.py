@@ -31,11 +31,11 @@ from broker.server.monitoring.status.state import StatusState
 from broker.server.monitoring.status.unreadable_ledger_status import build_status_without_ledger
 from broker.server.rules.policy.rules import get_example_domain
 from broker.wire import node as wire
-from broker.wire.failover import StandbyListEntry
+from broker.wire.certificates.inventory import HolderKind
+from broker.wire.cluster.failover import StandbyListEntry
 from broker.wire.ids import Service
-from broker.wire.inventory import HolderKind
-from broker.wire.problems import Problem, ProblemCode, list_texts
-from broker.wire.watchdog import SupervisedProcessEntry
+from broker.wire.monitoring.problems import Problem, ProblemCode, list_texts
+from broker.wire.processes.watchdog import SupervisedProcessEntry
 
 STATUS_MEMBERS_MAX = 500
 EXPIRIES_SCANNED = 64

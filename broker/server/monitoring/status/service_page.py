@@ -20,16 +20,16 @@ from broker.server.monitoring.health.deployments import list_deployments
 from broker.server.monitoring.health.finding import parse_service_subject
 from broker.server.monitoring.notifications.logic.delivery import OUTBOX_ENTRIES_MAX
 from broker.server.monitoring.notifications.state import NotificationState
-from broker.wire import service_page as wire
-from broker.wire.deployments import (
+from broker.wire.certificates import service_page as wire
+from broker.wire.certificates.deployments import (
     Deployment,
     DeploymentReport,
     HostReport,
     ListDeployments,
     SiteReport,
 )
+from broker.wire.hosts.replacement import ReplacementStep
 from broker.wire.ids import Service
-from broker.wire.replacement import ReplacementStep
 
 ALERTS_MAX = 10
 

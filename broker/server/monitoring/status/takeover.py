@@ -21,9 +21,9 @@ from broker.server.rules.failover_election.inputs import (
     ElectionTiming,
     LastPrimaryContact,
 )
-from broker.wire.failover import StandbyListEntry
+from broker.wire.cluster.failover import StandbyListEntry
+from broker.wire.monitoring.problems import HealthProblem, ProblemCode
 from broker.wire.node import Succession, TakeoverMode, TakeoverOutlook
-from broker.wire.problems import HealthProblem, ProblemCode
 
 
 def predict(

@@ -10,8 +10,8 @@ from broker.server.holders.roster.member_views import build_local_node_summary
 from broker.server.monitoring.health import verdict
 from broker.server.monitoring.health.outage import get_own_survival_time
 from broker.server.monitoring.status.state import CachedOutageTolerance, StatusState
+from broker.wire.monitoring.problems import list_texts
 from broker.wire.node import NodeView, OutageToleranceView, StatusView
-from broker.wire.problems import list_texts
 
 
 def remember_outage_tolerance(status: StatusState, outage: OutageToleranceView | None) -> None:

@@ -7,11 +7,11 @@ from collections.abc import Container
 
 from broker.common.units import Millis
 from broker.server.rules.failover_election.inputs import ElectionTiming, PersistedElectionState
+from broker.wire.cluster.signed_statements import KeyHolderRoleReport
 from broker.wire.ids import Role
-from broker.wire.signed_statements import KeyHolderRoleReport
 
 
-class Attendance:
+class HostAbsenceTracker:
     """What one key holder knows about the absence of other hosts.
 
     Attributes:

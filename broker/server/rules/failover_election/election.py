@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from broker.common.units import Millis
 from broker.server.rules.failover_election import verdict
-from broker.server.rules.failover_election.attendance import Attendance
+from broker.server.rules.failover_election.attendance import HostAbsenceTracker
 from broker.server.rules.failover_election.inputs import (
     ElectionConfig,
     ElectionInputs,
@@ -54,9 +54,9 @@ from broker.server.rules.failover_election.phases import (
     TransitionReason,
     build_phase_change_effect,
 )
+from broker.wire.cluster.signed_statements import KeyHolderRoleReport, PrimaryHeartbeat
 from broker.wire.ids import Role
 from broker.wire.node import TakeoverMode
-from broker.wire.signed_statements import KeyHolderRoleReport, PrimaryHeartbeat
 
 PRIMARY_PHASES = (Phase.PENDING, Phase.SERVING, Phase.CARETAKING)
 STANDBY_PHASES = (Phase.FOLLOWING, Phase.SUSPECTING)
@@ -95,7 +95,7 @@ class Election:
         self.beats = restore_newest_leader_heartbeat(persisted)
         self.withheld = ""
         self.contacts = NodeContactTracker(config.timing.grace_ms, now_ms)
-        self.attendance = Attendance(config.timing, persisted, now_ms)
+        self.attendance = HostAbsenceTracker(config.timing, persisted, now_ms)
         self._rejected_until_ms = now_ms
         self._beat_ages = HeartbeatAgeEstimator(config.timing)
         self._is_caretaker = persisted.alone

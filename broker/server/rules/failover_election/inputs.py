@@ -9,8 +9,8 @@ import msgspec
 
 from broker.common.units import Millis
 from broker.wire.base import Body
+from broker.wire.cluster.signed_statements import KeyHolderRoleReport, PrimaryHeartbeat
 from broker.wire.ids import Count, Sequence, Term, Text
-from broker.wire.signed_statements import KeyHolderRoleReport, PrimaryHeartbeat
 
 SUSPECT_TICKS = 3
 

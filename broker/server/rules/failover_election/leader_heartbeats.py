@@ -15,8 +15,8 @@ from broker.server.rules.failover_election.inputs import (
     PeerObservation,
     PersistedElectionState,
 )
-from broker.wire.failover import NO_DATABASE, get_state_code
-from broker.wire.signed_statements import KeyHolderRoleReport, PrimaryHeartbeat
+from broker.wire.cluster.failover import NO_DATABASE, get_state_code
+from broker.wire.cluster.signed_statements import KeyHolderRoleReport, PrimaryHeartbeat
 
 BEATS_MAX = 8
 

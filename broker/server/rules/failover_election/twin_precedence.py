@@ -4,7 +4,7 @@ Each applies the same rules to the same two reports, so exactly one of them yiel
 give durations instead of times, because a copied machine's clock is often wrong.
 """
 
-from broker.wire.twins import TwinStanding
+from broker.wire.cluster.twins import TwinStanding
 
 BOOT_MARGIN_S = 120
 """A machine that starts within this time of its copy counts as having been running."""

@@ -36,12 +36,12 @@ from broker.server.rules.pki.recovery_kit import (
     derive_recovery_public_key,
     make_hpke_suite,
 )
-from broker.wire.backup import FILE_MAGIC
+from broker.wire.authority.recovery_kit import format_kit_id
 from broker.wire.base import Body, RedactedRepr
+from broker.wire.cluster.backup import FILE_MAGIC
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.ids import DER, Count, Hex, Host, Sequence, Term, Text, UnixSeconds
 from broker.wire.reasons import Reason
-from broker.wire.recovery_kit import format_kit_id
 
 MAGIC = FILE_MAGIC
 VERSION = 1

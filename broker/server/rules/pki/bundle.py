@@ -25,7 +25,7 @@ from broker.server.rules.pki.chain import (
 )
 from broker.server.rules.pki.issuer import Issuer
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
-from broker.wire.roster import BUNDLE_LABEL, SignedTrustBundle, TrustBundleContents
+from broker.wire.hosts.roster import BUNDLE_LABEL, SignedTrustBundle, TrustBundleContents
 
 CONTEXT = BUNDLE_LABEL
 

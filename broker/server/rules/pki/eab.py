@@ -9,7 +9,7 @@ import hmac
 from collections.abc import Iterable
 
 from broker.server.rules.pki.seal_format import derive_hkdf_key
-from broker.wire.acme import ExternalAccountBinding
+from broker.wire.certificates.acme import ExternalAccountBinding
 
 PURPOSE = "acme binding"
 _HASHES = {"HS256": "sha256", "HS384": "sha384", "HS512": "sha512"}

@@ -21,7 +21,7 @@ from broker.server.rules.pki.chain import (
 )
 from broker.server.rules.pki.profile import Network
 from broker.wire.hostname import is_dns_name
-from broker.wire.problems import Problem, ProblemCode
+from broker.wire.monitoring.problems import Problem, ProblemCode
 
 NAMES_LISTED_MAX = 8
 SUBJECT_LENGTH_MAX = 200

@@ -30,7 +30,7 @@ from broker.common.certfiles.x509_fields import (
 from broker.common.errors import FileRejectedError
 from broker.server.rules.pki.chain import STRICT_ERRORS, convert_to_utc_datetime
 from broker.server.rules.pki.csr import RSA_BITS_MIN
-from broker.wire.problems import Problem, ProblemCode
+from broker.wire.monitoring.problems import Problem, ProblemCode
 
 MESH_CA_DEPTH = 2
 """Number of CAs between an external root and a leaf: the mesh's root and its issuing CA."""

@@ -17,7 +17,7 @@ from broker.server.rules.pki.chain import (
     parse_der_certificate,
 )
 from broker.server.rules.pki.issuer import Issuer
-from broker.wire.ocsp import GetOCSPResponse
+from broker.wire.revocation.ocsp import GetOCSPResponse
 
 VALIDITY_S = 600
 CACHE_S = 60

@@ -17,7 +17,7 @@ from cryptography import x509
 
 from broker.common.certfiles.x509_fields import PARSE_ERRORS
 from broker.common.errors import CSRRejectedError, NameNotAllowedError
-from broker.wire.guests import GuestUse
+from broker.wire.certificates.guests import GuestUse
 from broker.wire.hostname import COMMON_NAME_LENGTH_MAX, SANS_MAX, is_dns_name
 
 SERIAL_LIMIT = 2**128

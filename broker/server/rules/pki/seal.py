@@ -50,9 +50,9 @@ from broker.server.rules.pki.seal_format import (
     make_aead_associated_data,
     make_key_slot_binding_label,
 )
+from broker.wire.authority.key_slots import SlotKind
 from broker.wire.base import Body
 from broker.wire.ids import DER
-from broker.wire.key_slots import SlotKind
 
 __all__ = [
     "CREDENTIAL_BYTES",

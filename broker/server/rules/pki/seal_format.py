@@ -21,8 +21,8 @@ from msgspec import Meta
 
 from broker.common.errors import LedgerDamagedError
 from broker.server.rules.pki.passphrase import normalize_passphrase
+from broker.wire.authority.key_slots import SlotKind
 from broker.wire.base import Body, RedactedRepr
-from broker.wire.key_slots import SlotKind
 
 SEAL_VERSION = 1
 KEY_BYTES = 32

@@ -12,7 +12,7 @@ from broker.server.rules.pki.authority import compute_sha256_fingerprint
 from broker.server.rules.pki.chain import parse_der_certificate
 from broker.server.rules.pki.cross_sign import load_root_key
 from broker.server.rules.pki.seal import unlock_ca_keys_with_recovery_secret
-from broker.wire.recovery_kit import format_kit_id
+from broker.wire.authority.recovery_kit import format_kit_id
 
 
 def encrypt(

@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from broker.common.errors import ClaimRejectedError, MeshError
 from broker.server.rules.pki.chain import get_p256_public_key, parse_der_certificate
 from broker.server.rules.pki.issuer import Issuer
-from broker.wire import signed_statements as wire
+from broker.wire.cluster import signed_statements as wire
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.reasons import Reason
 

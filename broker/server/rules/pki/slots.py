@@ -48,8 +48,8 @@ from broker.server.rules.pki.seal_format import (
     derive_hkdf_key,
 )
 from broker.server.rules.pki.totp import find_matching_time_step
+from broker.wire.authority.key_slots import KEY_SHARE_BYTES, SlotKind
 from broker.wire.base import RedactedRepr
-from broker.wire.key_slots import KEY_SHARE_BYTES, SlotKind
 from broker.wire.reasons import Reason
 
 __all__ = [

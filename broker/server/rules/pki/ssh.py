@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.serialization import SSHCertificateBuilder, 
 from broker.common.certfiles import ssh
 from broker.common.errors import InternalError
 from broker.server.rules.pki.issuer import Issuer
-from broker.wire.ssh_trust import SSHUsage
+from broker.wire.people.ssh_trust import SSHUsage
 
 _LABELS = {"host": b"certmesh ssh host ca 1", "user": b"certmesh ssh user ca 1"}
 USER_EXTENSIONS = (

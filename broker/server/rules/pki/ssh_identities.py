@@ -18,7 +18,7 @@ Random serials have bit 63 clear, so they sort before all of these.
 import hashlib
 from collections.abc import Iterable
 
-from broker.wire.ssh_trust import SSHSerialRange
+from broker.wire.people.ssh_trust import SSHSerialRange
 
 _POSITION_BITS = 36
 _RANDOM_BITS = 4

@@ -6,9 +6,9 @@ This is the only implementation of the formula; status, compliance and policy wa
 
 Every active member counts, even if it is new, offline or overdue, because the guarantee covers all
 of them; a permanently offline host should be revoked. A member's limit is the earliest expiry of
-anything its services check (see `broker.wire.expiry_dates`), using the certificate that it actually
-serves rather than the last one issued. The grace period after expiry does not count, because it
-requires a CA.
+anything its services check (see `broker.wire.certificates.expiry_dates`), using the certificate
+that it actually serves rather than the last one issued. The grace period after expiry does not
+count, because it requires a CA.
 """
 
 import shlex
@@ -17,9 +17,9 @@ from broker.common import duration
 from broker.common.units import UnixSeconds
 from broker.server.rules.policy import expired_grace
 from broker.server.rules.policy.renewal_schedule import PULL_DELAY_FRACTION
-from broker.wire.expiry_dates import CRL_PARTS
+from broker.wire.authority.policy import Policy
+from broker.wire.certificates.expiry_dates import CRL_PARTS
 from broker.wire.node import MemberListEntry, OutageToleranceView
-from broker.wire.policy import Policy
 
 LIFETIME_S_MAX = 366 * 86_400
 ADVICE_LENGTH_MAX = 1024

@@ -1,8 +1,8 @@
 """The period after expiry in which a host may still renew with its old key."""
 
 from broker.common.units import DAY_S
-from broker.wire.policy import GRACE_S_MAX, Policy
-from broker.wire.profiles import INITIAL_GRACE_S
+from broker.wire.authority.policy import GRACE_S_MAX, Policy
+from broker.wire.authority.profiles import INITIAL_GRACE_S
 
 STEP_S = 30 * DAY_S
 """Advice is rounded up to this, so that it does not change from one day to the next."""

@@ -5,9 +5,9 @@ membership, trust or permissions must carry an operator's name.
 """
 
 from broker.common.errors import ForbiddenError
-from broker.wire import operator_names
+from broker.wire.authority.policy import Policy
 from broker.wire.base import Request
-from broker.wire.policy import Policy
+from broker.wire.people import operator_names
 
 
 def require_operator_name(policy: Policy | None, request: Request) -> None:

@@ -22,7 +22,7 @@ from broker.common.units import (
     compute_backoff_ms,
     compute_overdue_notice_s,
 )
-from broker.wire.policy import Policy
+from broker.wire.authority.policy import Policy
 
 GUEST_LIFETIME_S = 365 * 86_400
 """Default lifetime of a guest certificate that is installed manually."""

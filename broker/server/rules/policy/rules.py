@@ -36,10 +36,10 @@ from broker.server.rules.policy.names import (
     validate_host_name_syntax,
 )
 from broker.wire import hostname
-from broker.wire.approval import WITHIN_POLICY_NOTE
-from broker.wire.policy import PATTERNS_MAX, Policy, PolicyPatch, normalize_crl_url
-from broker.wire.problems import Problem, ProblemCode
-from broker.wire.profiles import INITIAL_GRACE_S, PROFILES
+from broker.wire.authority.policy import PATTERNS_MAX, Policy, PolicyPatch, normalize_crl_url
+from broker.wire.authority.profiles import INITIAL_GRACE_S, PROFILES
+from broker.wire.hosts.approval import WITHIN_POLICY_NOTE
+from broker.wire.monitoring.problems import Problem, ProblemCode
 from broker.wire.reasons import Reason
 
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network

@@ -1,6 +1,10 @@
 """Sample replies of the notification routes."""
 
-from broker.wire.notifications import Notification, NotificationOutboxEntry, NotificationsView
+from broker.wire.monitoring.notifications import (
+    Notification,
+    NotificationOutboxEntry,
+    NotificationsView,
+)
 from tests.support.cli.sample_views import NOW
 
 TARGETS = ("webhook", "ntfy")

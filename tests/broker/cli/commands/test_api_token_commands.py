@@ -4,7 +4,7 @@ import pytest
 
 from broker.common.runtime.exit_codes import Exit
 from broker.wire.ids import Service
-from broker.wire.tokens import AuthenticateAPIToken, TokenView
+from broker.wire.people.tokens import AuthenticateAPIToken, TokenView
 from tests.support.cli.cli_runner import Certmesh, get_suggested_command
 from tests.support.mesh.in_process_broker import InProcessBroker
 from workers.console.dashboard_auth import hash_token

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from broker.common.runtime.exit_codes import Exit
-from broker.wire.audit import (
+from broker.wire.cluster.audit import (
     AuditLogEntry,
     AuditVerificationResult,
     AuditView,
@@ -17,14 +17,14 @@ from broker.wire.audit import (
     ComplianceView,
 )
 from broker.wire.codec import encode_journal_record
-from broker.wire.facts import MemberRevoked
-from broker.wire.hash_chain import (
+from broker.wire.hosts.roster import RevocationAnswer
+from broker.wire.journal.facts import MemberRevoked
+from broker.wire.journal.hash_chain import (
     GENESIS,
     decode_record_fields_for_display,
     row_hash,
     verify_audit_export,
 )
-from broker.wire.roster import RevocationAnswer
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.cli.fake_console import FakeConsole
 from tests.support.cli.sample_views import NOW

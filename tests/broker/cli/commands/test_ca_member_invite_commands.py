@@ -18,20 +18,20 @@ from broker.common.host.service_files import SERVICES_DIR
 from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.paths import Paths
 from broker.common.units import UnixSeconds
-from broker.wire.approval import ApprovalListView, ApprovalView
-from broker.wire.audit import AuditLogEntry, AuditVerificationResult, AuditView
 from broker.wire.base import Ack
+from broker.wire.cluster.audit import AuditLogEntry, AuditVerificationResult, AuditView
 from broker.wire.console_api import CertificateView, InviteCreated
-from broker.wire.enrollment import (
+from broker.wire.hosts.approval import ApprovalListView, ApprovalView
+from broker.wire.hosts.enrollment import (
     InviteListView,
     InviteView,
     JoinAnswer,
     ListInvites,
 )
+from broker.wire.hosts.roster import RevocationAnswer
 from broker.wire.ids import Role, ServedState, Service
 from broker.wire.node import NodeView
-from broker.wire.roster import RevocationAnswer
-from broker.wire.work import LeaseWork, LeaseWorkReply
+from broker.wire.processes.work import LeaseWork, LeaseWorkReply
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.cli.fake_console import FakeConsole
 from tests.support.cli.real_console import running_console

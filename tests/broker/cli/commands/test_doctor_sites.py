@@ -9,7 +9,7 @@ from broker.cli.doctor import health, revocation, runner
 from broker.cli.doctor.context import DoctorContext
 from broker.common.settings.loading import parse_settings
 from broker.wire.console_api import CRLProbeReport, CRLProbeResult
-from broker.wire.problems import HealthProblem, ProblemCode
+from broker.wire.monitoring.problems import HealthProblem, ProblemCode
 from tests.support.cli.sample_views import status
 
 SITE, OTHER = "app.lan:443", "wiki.lan:443"

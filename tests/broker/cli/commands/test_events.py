@@ -13,16 +13,16 @@ from broker.common.display.audit_text import TEMPLATES, describe_audit_entry
 from broker.common.errors import ForbiddenError
 from broker.common.runtime.exit_codes import Exit
 from broker.common.units import UnixSeconds
-from broker.wire.audit import AuditLogEntry, AuditView
+from broker.wire.cluster.audit import AuditLogEntry, AuditView
 from broker.wire.codec import encode_journal_record
 from broker.wire.console_api import DashboardLoginLink
-from broker.wire.facts import (
+from broker.wire.journal.facts import (
     AnyFact,
     GuestNamesChanged,
     MemberEndpointOrKeyChanged,
     PeerCertificateRejected,
 )
-from broker.wire.hash_chain import decode_record_fields_for_display
+from broker.wire.journal.hash_chain import decode_record_fields_for_display
 from broker.wire.node import NodeEndpoint
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.cli.fake_console import FakeConsole, RecordedRequest

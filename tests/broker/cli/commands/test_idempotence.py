@@ -10,11 +10,11 @@ from msgspec.structs import replace
 
 from broker.common.errors import ConflictError, NotPrimaryError
 from broker.common.runtime.exit_codes import Exit
-from broker.wire.approval import ApprovalListView, ApprovalView
-from broker.wire.enrollment import InviteListView, InviteView
-from broker.wire.failover import StandbyListView
-from broker.wire.roster import MemberView, RevocationAnswer
-from broker.wire.tokens import TokensView, TokenView
+from broker.wire.cluster.failover import StandbyListView
+from broker.wire.hosts.approval import ApprovalListView, ApprovalView
+from broker.wire.hosts.enrollment import InviteListView, InviteView
+from broker.wire.hosts.roster import MemberView, RevocationAnswer
+from broker.wire.people.tokens import TokensView, TokenView
 from tests.support.cli.cli_runner import Certmesh, CommandResult
 from tests.support.cli.fake_console import FakeConsole
 from tests.support.cli.sample_views import (

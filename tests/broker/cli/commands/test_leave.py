@@ -25,7 +25,7 @@ from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.paths import Paths
 from broker.common.units import UnixSeconds
 from broker.wire.base import Ack
-from broker.wire.invite import encode_invite
+from broker.wire.hosts.invite import encode_invite
 from broker.wire.mesh_api import InviteTicket
 from broker.wire.node import Membership, NodeEndpoint, NodeView
 from tests.support.cli.cli_runner import Certmesh

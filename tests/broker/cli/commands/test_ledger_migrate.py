@@ -6,7 +6,7 @@ import pytest
 
 from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.paths import Paths
-from broker.wire.failover import StandbyListView
+from broker.wire.cluster.failover import StandbyListView
 from tests.support.cli.cli_runner import run_cli_on_pseudo_terminal
 from tests.support.cli.fake_console import running_fake_console
 from tests.support.cli.sample_views import standby

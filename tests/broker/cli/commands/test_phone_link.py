@@ -16,10 +16,14 @@ from broker.common.runtime.exit_codes import Exit
 from broker.common.units import DAY_S
 from broker.server.holders.guests.expiry import find_overdue_guests
 from broker.wire.base import Ack
-from broker.wire.dashboard import DashboardAccess, GrantDashboardAccess
-from broker.wire.guests import GuestCertificateIssued, IssueGuestCertificate, RevokeGuest
+from broker.wire.certificates.guests import (
+    GuestCertificateIssued,
+    IssueGuestCertificate,
+    RevokeGuest,
+)
+from broker.wire.certificates.phone_link import LINKS_PATH, CreatePhoneLinkBody, PhoneLink
 from broker.wire.ids import Service
-from broker.wire.phone_link import LINKS_PATH, CreatePhoneLinkBody, PhoneLink
+from broker.wire.people.dashboard import DashboardAccess, GrantDashboardAccess
 from tests.support.cli.real_console import running_console
 from tests.support.mesh.in_process_broker import InProcessBroker, make_csr
 from tests.support.ports import reserve_ports

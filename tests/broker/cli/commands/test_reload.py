@@ -38,9 +38,9 @@ from broker.common.settings.sections import (
     TrustBundleSyncSettings,
 )
 from broker.common.units import UnixSeconds
-from broker.wire.authority import KeySlotView
+from broker.wire.authority.ca import KeySlotView
 from broker.wire.ids import Service
-from broker.wire.sharing import SharedSettingsView
+from broker.wire.monitoring.sharing import SharedSettingsView
 from tests.broker.cli.fake_supervisord import ANSWERS, run_fake_supervisord
 from tests.support.cli.cli_runner import Certmesh, run_cli_on_pseudo_terminal
 from tests.support.cli.fake_console import FakeConsole

@@ -4,7 +4,7 @@ import pytest
 
 from broker.common.errors import NotFoundError, PolicyRefusedError
 from broker.common.runtime.exit_codes import Exit
-from broker.wire.remote_workers import RemoteWorkersView, RemoteWorkerView
+from broker.wire.processes.remote_workers import RemoteWorkersView, RemoteWorkerView
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.cli.fake_console import FakeConsole
 from tests.support.cli.sample_views import NOW, node

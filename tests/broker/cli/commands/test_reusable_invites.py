@@ -4,9 +4,9 @@ import pytest
 
 from broker.common.display.formatting import short_id
 from broker.common.runtime.exit_codes import Exit
-from broker.wire.enrollment import JoinAnswer
+from broker.wire.hosts.enrollment import JoinAnswer
+from broker.wire.hosts.invite import decode_invite
 from broker.wire.ids import Service
-from broker.wire.invite import decode_invite
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.mesh.in_process_broker import InProcessBroker, make_csr, make_join_request
 

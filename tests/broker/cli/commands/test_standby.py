@@ -21,22 +21,22 @@ from broker.common.errors import (
 from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.paths import Paths
 from broker.common.units import UnixSeconds
-from broker.wire.backup_copies import BackupCopiesView, GetBackupCopies
 from broker.wire.base import Ack
-from broker.wire.deployments import HostReport
-from broker.wire.events import RosterSyncRequested
-from broker.wire.facts import MergeConflict
-from broker.wire.failover import (
+from broker.wire.certificates.deployments import HostReport
+from broker.wire.cluster.backup_copies import BackupCopiesView, GetBackupCopies
+from broker.wire.cluster.failover import (
     MergeConflictListView,
     PromotionAnswer,
     StandbyListView,
     StepDownAnswer,
 )
-from broker.wire.failover_probes import DiscoveredMDNSService, PeerProbeResult, PeersView
+from broker.wire.cluster.failover_probes import DiscoveredMDNSService, PeerProbeResult, PeersView
+from broker.wire.cluster.signed_statements import KeyHolderRoleReport
+from broker.wire.events import RosterSyncRequested
 from broker.wire.ids import Role, Service
+from broker.wire.journal.facts import MergeConflict
+from broker.wire.monitoring.problems import HealthProblem, ProblemCode
 from broker.wire.node import TakeoverOutlook
-from broker.wire.problems import HealthProblem, ProblemCode
-from broker.wire.signed_statements import KeyHolderRoleReport
 from tests.support.cli.cli_runner import Certmesh, run_cli_on_pseudo_terminal
 from tests.support.cli.fake_console import FakeConsole
 from tests.support.cli.real_console import running_console

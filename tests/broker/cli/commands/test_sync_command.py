@@ -12,7 +12,7 @@ from broker.cli.doctor.ledger import check_ledger_hash_chain
 from broker.common.clock import wall_clock_s
 from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.paths import Paths
-from broker.wire.timer import SyncResult
+from broker.wire.processes.timer import SyncResult
 from tests.broker.cli.stopped_node import LIFETIME_S, create_stopped_node
 from tests.support.cli.cli_runner import Certmesh
 

@@ -26,7 +26,7 @@ from broker.common.units import UnixSeconds
 from broker.server.rules.pki.crl import sign_crl
 from broker.wire.codec import decode_journal_record
 from broker.wire.console_api import HookRun
-from broker.wire.facts import MeshCreated
+from broker.wire.journal.facts import MeshCreated
 from tests.broker.cli.commands.mutual_tls import (
     serve_one_mutual_tls_connection,
     write_key_and_certificate,

@@ -8,8 +8,8 @@ from msgspec.structs import replace
 
 from broker.cli.acme.dns_check import MISSING_RECORD, compare_dns_records
 from broker.cli.doctor.runner import CHECKS
-from broker.wire.acme import ACMEEndpointsView
-from broker.wire.problems import HealthProblem
+from broker.wire.certificates.acme import ACMEEndpointsView
+from broker.wire.monitoring.problems import HealthProblem
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.cli.fake_console import FakeConsole
 from tests.support.cli.sample_views import endpoint, status

@@ -32,9 +32,9 @@ from broker.cli.truststore.base import RootTrustState as Held
 from broker.common.host import addresses
 from broker.common.settings.advertised_addresses import choose_advertised_addresses
 from broker.common.settings.loading import parse_settings
+from broker.wire.cluster.failover_probes import DiscoveredMDNSService, PeerProbeResult, PeersView
+from broker.wire.cluster.signed_statements import KeyHolderRoleReport
 from broker.wire.console_api import CRLProbeReport, CRLProbeResult, CRLState
-from broker.wire.failover_probes import DiscoveredMDNSService, PeerProbeResult, PeersView
-from broker.wire.signed_statements import KeyHolderRoleReport
 from tests.broker.cli.commands.mutual_tls import (
     serve_one_mutual_tls_connection,
     write_key_and_certificate,

@@ -21,7 +21,7 @@ from broker.cli.user_files import (
 )
 from broker.common.certfiles.output_file import OutputFile
 from broker.common.errors import BackupRejectedError, ConflictError, StorageError
-from broker.wire.backup import FILE_MAGIC
+from broker.wire.cluster.backup import FILE_MAGIC
 from tests.support.cli import sample_views
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="switching users requires root")

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from broker.cli.node.primary_change_messages import print_other_node_is_primary_note
-from broker.wire.failover import StandbyListView
+from broker.wire.cluster.failover import StandbyListView
 from broker.wire.ids import Service
 from tests.support.mesh.failover_helpers import MakeMesh
 from tests.support.mesh.in_process_mesh import InProcessNode

@@ -1,9 +1,9 @@
 """Which proxies a revoking command counts as enforcing."""
 
 from broker.common.display import revocation_report
-from broker.wire.enforcement import CheckReach
-from broker.wire.renewal import CRL_REISSUE_BITS
-from broker.wire.revocation_checks import CheckingNode, CheckingNodesView
+from broker.wire.hosts.renewal import CRL_REISSUE_BITS
+from broker.wire.revocation.checks import CheckingNode, CheckingNodesView
+from broker.wire.revocation.enforcement import CheckReach
 
 
 def test_proxy_that_bypasses_the_check_is_not_enforcing():

@@ -13,8 +13,7 @@ from broker.common.runtime.exit_codes import Exit
 from broker.server.engine.core.caller import Tick
 from broker.server.holders.revocation_publishing import lagging_hosts
 from broker.wire.base import Reply
-from broker.wire.dashboard import AuthenticateDashboardCertificate, DashboardGrants
-from broker.wire.failover import (
+from broker.wire.cluster.failover import (
     PromoteNode,
     PromotionAnswer,
     RemoveStandby,
@@ -22,9 +21,10 @@ from broker.wire.failover import (
     StepDownAnswer,
 )
 from broker.wire.ids import Service
-from broker.wire.revocation_checks import CheckState, GetCheckState
-from broker.wire.ssh_trust import SSHHostReport
-from broker.wire.tokens import AuthenticateAPIToken, TokenView
+from broker.wire.people.dashboard import AuthenticateDashboardCertificate, DashboardGrants
+from broker.wire.people.ssh_trust import SSHHostReport
+from broker.wire.people.tokens import AuthenticateAPIToken, TokenView
+from broker.wire.revocation.checks import CheckState, GetCheckState
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.cli.real_console import running_console
 from tests.support.login import helpers as login

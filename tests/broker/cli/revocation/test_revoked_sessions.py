@@ -4,8 +4,12 @@ import pytest
 import requests
 
 from broker.wire.base import Ack
-from broker.wire.dashboard import CheckDashboardSession, DashboardSession, ReportDashboardSessions
 from broker.wire.ids import Service
+from broker.wire.people.dashboard import (
+    CheckDashboardSession,
+    DashboardSession,
+    ReportDashboardSessions,
+)
 from tests.support.login import helpers as login
 from tests.support.mesh.ssh_helpers import make_ssh_public_key, sign_user
 from tests.support.polling import PATIENCE_S, eventually

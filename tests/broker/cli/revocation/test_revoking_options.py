@@ -16,11 +16,11 @@ from broker.common.display import revocation_report
 from broker.common.duration import Duration
 from broker.common.runtime.exit_codes import Exit
 from broker.server.holders.access import enforcement
-from broker.wire.enforcement import Reach
-from broker.wire.guests import ServiceReleased
+from broker.wire.certificates.guests import ServiceReleased
 from broker.wire.ids import Service
-from broker.wire.revocation_checks import CheckState, GetCheckState
-from broker.wire.ssh_trust import SSHHostReport
+from broker.wire.people.ssh_trust import SSHHostReport
+from broker.wire.revocation.checks import CheckState, GetCheckState
+from broker.wire.revocation.enforcement import Reach
 from tests.support.cli.real_console import running_console
 from tests.support.login import helpers as login
 from tests.support.mesh.ssh_helpers import make_ssh_public_key, report_ssh, sign_user

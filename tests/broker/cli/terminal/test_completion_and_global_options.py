@@ -11,7 +11,7 @@ from broker.cli.root_command import COMMANDS
 from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.paths import Paths
 from broker.wire.base import Ack
-from broker.wire.enrollment import EnrollmentView
+from broker.wire.hosts.enrollment import EnrollmentView
 from contrib.generate.manual import render_man_pages
 from tests.support.cli.cli_runner import COMMAND, Certmesh
 from tests.support.cli.fake_console import FakeConsole

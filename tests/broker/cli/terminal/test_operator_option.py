@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from broker.cli.context import CLIContext
-from broker.wire.approval import ApprovalListView
+from broker.wire.hosts.approval import ApprovalListView
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.cli.fake_console import FakeConsole
 from workers.console import service

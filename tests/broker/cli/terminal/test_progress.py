@@ -9,7 +9,7 @@ import pytest
 
 from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.paths import Paths
-from broker.wire.approval import ApprovalListView
+from broker.wire.hosts.approval import ApprovalListView
 from tests.support.cli.cli_runner import COMMAND, run_cli_on_pseudo_terminal
 from tests.support.cli.fake_console import FakeConsole
 from tests.support.cli.sample_views import approval

@@ -5,7 +5,7 @@ import pytest
 
 from broker.common.errors import NotPrimaryError
 from broker.common.runtime.exit_codes import Exit
-from broker.wire.authority import CAInfoView
+from broker.wire.authority.ca import CAInfoView
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.cli.fake_console import Answer, FakeConsole, RecordedRequest
 from tests.support.cli.sample_views import authority, node

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from broker.cli.context import CLIContext
-from broker.wire.problems import Problem, ProblemCode, list_received
+from broker.wire.monitoring.problems import Problem, ProblemCode, list_received
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.mesh.in_process_mesh import InProcessMesh
 

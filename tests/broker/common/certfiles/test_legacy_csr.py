@@ -11,7 +11,7 @@ from broker.common.errors import CSRRejectedError
 from broker.server.rules.pki.authority import der_to_pem
 from broker.server.rules.pki.csr import parse_csr
 from broker.server.rules.pki.operator_csr import parse_operator_csr
-from broker.wire.guests import GuestCertificateIssued, IssueGuestCertificate
+from broker.wire.certificates.guests import GuestCertificateIssued, IssueGuestCertificate
 from broker.wire.ids import Service
 from broker.wire.reasons import Reason
 from tests.support.errors import has_reason

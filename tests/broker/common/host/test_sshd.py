@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from broker.common.host import openssh, openssh_config, sshd, sshd_usage
 from broker.common.host.openssh import SSHServer, SSHSetup
-from broker.wire.ssh_trust import SSHAnchors, SSHAuthority
+from broker.wire.people.ssh_trust import SSHAnchors, SSHAuthority
 
 OURS = "".join(f"{name} {value}\n" for name, value in openssh.USER_DIRECTIVES.items())
 

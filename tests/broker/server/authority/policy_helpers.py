@@ -3,7 +3,7 @@
 import hashlib
 import secrets
 
-from broker.wire.enrollment import (
+from broker.wire.hosts.enrollment import (
     CreateInvite,
     InviteView,
     IssuedCertificateChain,

@@ -19,15 +19,15 @@ from broker.server.rules.pki.bundle import verify_bundle
 from broker.server.rules.pki.cross_sign import find_earliest_not_after
 from broker.server.rules.pki.renew_issuer import extend_issuing_certificate_validity
 from broker.server.rules.pki.seal import decrypt_root_key
-from broker.wire.authority import CAInfoView, GetCAInfo, RenewIssuingCertificate
+from broker.wire.authority.ca import CAInfoView, GetCAInfo, RenewIssuingCertificate
 from broker.wire.base import Ack
+from broker.wire.cluster.failover import RemoveStandby, StepDown, StepDownAnswer
 from broker.wire.codec import decode_untagged_struct
-from broker.wire.facts import MemberEndpointOrKeyChanged
-from broker.wire.failover import RemoveStandby, StepDown, StepDownAnswer
+from broker.wire.hosts.roster import SignedTrustBundle
 from broker.wire.ids import Service
+from broker.wire.journal.facts import MemberEndpointOrKeyChanged
 from broker.wire.node import GetStatus, StatusView
 from broker.wire.reasons import Reason
-from broker.wire.roster import SignedTrustBundle
 from tests.support.errors import has_reason
 from tests.support.mesh.backup_helpers import (
     restore_node_from_backup,

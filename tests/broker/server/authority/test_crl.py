@@ -14,8 +14,8 @@ from broker.common.clock import wall_clock_s
 from broker.common.errors import BundleRejectedError
 from broker.server.rules.pki.authority import der_to_pem
 from broker.server.rules.pki.crl import list_crl_serials, sign_crl
-from broker.wire.authority import CAInfoView, LockAuthority
-from broker.wire.enrollment import (
+from broker.wire.authority.ca import CAInfoView, LockAuthority
+from broker.wire.hosts.enrollment import (
     CACertificatesAndCRLsReply,
     CreateInvite,
     CRLInstalled,
@@ -24,8 +24,8 @@ from broker.wire.enrollment import (
     InviteView,
     JoinAnswer,
 )
+from broker.wire.hosts.roster import RevocationAnswer, RevokeMember
 from broker.wire.ids import Service
-from broker.wire.roster import RevocationAnswer, RevokeMember
 from tests.support.mesh.crl_helpers import revoke_member
 from tests.support.mesh.failover_helpers import (
     MakeMesh,

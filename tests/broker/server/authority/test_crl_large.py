@@ -9,7 +9,7 @@ from broker.common.errors import MalformedMessageError
 from broker.server.authority.signing import crl
 from broker.server.rules.pki.crl import verify_crl
 from broker.wire.base import Reply, Request
-from broker.wire.enrollment import (
+from broker.wire.hosts.enrollment import (
     CACertificatesAndCRLsReply,
     CRLChunk,
     CRLInstalled,

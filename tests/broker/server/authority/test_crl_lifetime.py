@@ -4,11 +4,11 @@ import msgspec
 import pytest
 
 from broker.server.authority.signing.crl import CRL_MARGIN_S, LOCAL_CRL, StoredCRL
+from broker.wire.authority.policy import PolicyPatch
+from broker.wire.certificates.guests import GuestCertificateIssued, IssueGuestCertificate
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
-from broker.wire.guests import GuestCertificateIssued, IssueGuestCertificate
+from broker.wire.hosts.roster import RevocationAnswer, RevokeMember
 from broker.wire.ids import Service
-from broker.wire.policy import PolicyPatch
-from broker.wire.roster import RevocationAnswer, RevokeMember
 from tests.support.mesh.failover_helpers import (
     MakeMesh,
     get_ca_certificates_and_crls,

@@ -6,8 +6,8 @@ from cryptography import x509
 from broker.common.errors import CSRRejectedError, NotPrimaryError, RevokedError, ThrottledError
 from broker.server.authority.signing.crl_test_certs import TEST_CERT_QUOTA
 from broker.server.rules.pki.crl import is_serial_listed_in_crl
+from broker.wire.hosts.roster import RevocationAnswer, RevokeMember
 from broker.wire.ids import Service
-from broker.wire.roster import RevocationAnswer, RevokeMember
 from tests.support.mesh.crl_helpers import request_crl_test_certificates
 from tests.support.mesh.failover_helpers import MakeMesh, get_ca_certificates_and_crls
 from tests.support.mesh.in_process_mesh import InProcessMesh

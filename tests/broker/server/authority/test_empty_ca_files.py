@@ -7,9 +7,9 @@ import pytest
 from broker.common.errors import LedgerDamagedError
 from broker.server.authority.keys.vault import ISSUING_FILE, KEYS_FILE, ROOT_FILE
 from broker.server.rules.pki.authority import der_to_pem
-from broker.wire.authority import CAInfoView, GetCAInfo, UnlockAuthority
+from broker.wire.authority.ca import CAInfoView, GetCAInfo, UnlockAuthority
+from broker.wire.authority.key_slots import AddKeySlot, KeySlotChangeReply, RemoveKeySlot
 from broker.wire.ids import Service
-from broker.wire.key_slots import AddKeySlot, KeySlotChangeReply, RemoveKeySlot
 from broker.wire.node import GetStatus, StatusView
 from tests.support.mesh.deferred_replies import wait_for_deferred_reply
 from tests.support.mesh.in_process_broker import PASSPHRASE, InProcessBroker

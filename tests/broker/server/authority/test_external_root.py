@@ -11,10 +11,10 @@ from msgspec.structs import replace
 from broker.common.certfiles.pem import split_concatenated_der
 from broker.common.errors import FileRejectedError, ThrottledError
 from broker.server.rules.pki.authority import der_to_pem
-from broker.wire.authority import CAInfoView, CreateMeshParams, GetCAInfo
+from broker.wire.authority.ca import CAInfoView, CreateMeshParams, GetCAInfo
 from broker.wire.base import Ack
+from broker.wire.hosts.renewal import ForceRenewal
 from broker.wire.ids import Service
-from broker.wire.renewal import ForceRenewal
 from tests.support.mesh import in_process_broker
 from tests.support.mesh.cross_signing_helpers import (
     cross_sign_with_external_root,

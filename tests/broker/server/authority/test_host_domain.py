@@ -9,13 +9,18 @@ from cryptography import x509
 
 from broker.common import errors
 from broker.common.clock import wall_clock_s
-from broker.wire.approval import ApprovalView, DecideApproval
-from broker.wire.enrollment import CreateInvite, InviteView, JoinAnswer, PollPendingJoinRequest
-from broker.wire.fact_levels import SSH_LEVEL
-from broker.wire.guests import GuestCertificateIssued, IssueGuestCertificate
+from broker.wire.authority.policy import PolicyPatch, PolicyView, SetPolicy
+from broker.wire.certificates.guests import GuestCertificateIssued, IssueGuestCertificate
+from broker.wire.hosts.approval import ApprovalView, DecideApproval
+from broker.wire.hosts.enrollment import (
+    CreateInvite,
+    InviteView,
+    JoinAnswer,
+    PollPendingJoinRequest,
+)
+from broker.wire.hosts.roster import ChangeMemberSANs, MemberView, RenameMember
 from broker.wire.ids import Service
-from broker.wire.policy import PolicyPatch, PolicyView, SetPolicy
-from broker.wire.roster import ChangeMemberSANs, MemberView, RenameMember
+from broker.wire.journal.fact_levels import SSH_LEVEL
 from tests.support.mesh.in_process_broker import make_csr, make_join_request
 from tests.support.mesh.in_process_mesh import InProcessMesh, InProcessNode, install_fake_clock
 from tests.support.revocation.cluster import Cluster, shortened_limits

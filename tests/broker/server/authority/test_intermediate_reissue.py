@@ -17,12 +17,12 @@ from broker.common.errors import (
 )
 from broker.server.authority.names.policy import journal_policy_change
 from broker.server.rules.policy import rules
-from broker.wire.authority import CAInfoView, GetCAInfo
-from broker.wire.fact_levels import GUESTS_LEVEL
+from broker.wire.authority.ca import CAInfoView, GetCAInfo
+from broker.wire.authority.policy import GetPolicy, PolicyPatch, PolicyView, SetPolicy
+from broker.wire.authority.rollover import RolloverView, StartRollover
 from broker.wire.ids import Service
-from broker.wire.policy import GetPolicy, PolicyPatch, PolicyView, SetPolicy
+from broker.wire.journal.fact_levels import GUESTS_LEVEL
 from broker.wire.reasons import Reason
-from broker.wire.rollover import RolloverView, StartRollover
 from tests.support.errors import has_reason
 from tests.support.mesh.backup_helpers import (
     restore_node_from_backup,

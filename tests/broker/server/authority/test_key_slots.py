@@ -27,10 +27,10 @@ from broker.server.authority.keys.key_slot_secret_files import (
 from broker.server.authority.keys.vault import load_ca_key_directory
 from broker.server.engine.core.logic.lockout import FailedAttemptLimiter
 from broker.server.rules.pki.seal import decrypt_root_key, unlock_ca_keys_with_passphrase
-from broker.wire.authority import CAInfoView, GetCAInfo
-from broker.wire.facts import PolicyChanged
+from broker.wire.authority.ca import CAInfoView, GetCAInfo
+from broker.wire.authority.key_slots import KeySlotChangeReply, SlotKind
 from broker.wire.ids import Service
-from broker.wire.key_slots import KeySlotChangeReply, SlotKind
+from broker.wire.journal.facts import PolicyChanged
 from tests.support.mesh.in_process_broker import PASSPHRASE, InProcessBroker
 from tests.support.mesh.key_slot_helpers import (
     SECOND_PASSPHRASE,

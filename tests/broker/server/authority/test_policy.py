@@ -18,15 +18,15 @@ from broker.common.runtime.paths import resolve_node_paths
 from broker.server.ledger.ledger import Ledger
 from broker.server.subcommands.create import create_mesh
 from broker.server.subsystems import build_subsystems
-from broker.wire.approval import ApprovalView, DecideApproval
-from broker.wire.enrollment import (
+from broker.wire.authority.policy import GetPolicy, PolicyPatch, PolicyView, SetPolicy
+from broker.wire.hosts.approval import ApprovalView, DecideApproval
+from broker.wire.hosts.enrollment import (
     IssuedCertificateChain,
     JoinAnswer,
     PollPendingJoinRequest,
 )
+from broker.wire.hosts.renewal import RenewalAnswer, RenewCallerCertificate
 from broker.wire.ids import Service
-from broker.wire.policy import GetPolicy, PolicyPatch, PolicyView, SetPolicy
-from broker.wire.renewal import RenewalAnswer, RenewCallerCertificate
 from tests.broker.server.authority.policy_helpers import (
     DAY_S,
     count_journal_events,

@@ -8,9 +8,9 @@ import pytest
 
 from broker.common.errors import ConflictError
 from broker.server.authority.names import policy as walking
+from broker.wire.authority.policy import PolicyPatch, PolicyView, SetPolicy
 from broker.wire.base import ErrorReply, Request
 from broker.wire.ids import Service
-from broker.wire.policy import PolicyPatch, PolicyView, SetPolicy
 from tests.broker.server.authority.policy_helpers import (
     DAY_S,
     count_journal_events,

@@ -18,17 +18,17 @@ from broker.server.authority.keys.rollover_phases import NEXT_KEY
 from broker.server.authority.keys.vault import load_ca_key_directory
 from broker.server.ledger.ledger import Ledger
 from broker.server.rules.pki.bundle import sign_bundle
+from broker.wire.certificates.guests import GuestCertificateIssued, IssueGuestCertificate
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
-from broker.wire.enrollment import CreateInvite, InviteListView, InviteView, ListInvites
-from broker.wire.facts import RolloverFinished
-from broker.wire.guests import GuestCertificateIssued, IssueGuestCertificate
-from broker.wire.ids import Service
-from broker.wire.roster import (
+from broker.wire.hosts.enrollment import CreateInvite, InviteListView, InviteView, ListInvites
+from broker.wire.hosts.roster import (
     InstallTrustBundle,
     SignedTrustBundle,
     TrustBundleContents,
     TrustBundleInstalled,
 )
+from broker.wire.ids import Service
+from broker.wire.journal.facts import RolloverFinished
 from tests.support.mesh.in_process_broker import make_csr
 from tests.support.mesh.in_process_mesh import InProcessNode
 from tests.support.mesh.rollover_mesh import (
@@ -123,7 +123,7 @@ def test_second_rollover_is_rejected_until_first_completes(mesh: RolloverMesh) -
 
 
 def test_standby_cannot_finish_rollover(mesh: RolloverMesh) -> None:
-    from broker.wire.rollover import FinishRollover, RolloverView  # noqa: PLC0415
+    from broker.wire.authority.rollover import FinishRollover, RolloverView  # noqa: PLC0415
 
     start_rollover(mesh)
     with pytest.raises(NotPrimaryError):

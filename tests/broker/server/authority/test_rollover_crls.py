@@ -11,7 +11,7 @@ from broker.common.errors import BundleRejectedError
 from broker.server.rules.pki.authority import der_to_pem
 from broker.server.rules.pki.crl import sign_crl
 from broker.server.rules.pki.issuer import Issuer
-from broker.wire.enrollment import (
+from broker.wire.hosts.enrollment import (
     CACertificatesAndCRLsReply,
     CRLInstalled,
     InstallCRL,

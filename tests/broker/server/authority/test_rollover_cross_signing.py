@@ -7,7 +7,7 @@ from cryptography import x509
 
 from broker.server.rules.pki import authority
 from broker.server.rules.pki.authority import compute_sha256_fingerprint
-from broker.wire.enrollment import CACertificatesAndCRLsReply, GetCACertificatesAndCRLs
+from broker.wire.hosts.enrollment import CACertificatesAndCRLsReply, GetCACertificatesAndCRLs
 from broker.wire.ids import Service
 from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.mesh.rollover_mesh import RolloverMesh, run_mesh_with_standby

@@ -26,18 +26,27 @@ from broker.server.rules.pki.authority import compute_sha256_fingerprint, create
 from broker.server.rules.pki.chain import get_subject_key_identifier, was_leaf_issued_by_key_id
 from broker.server.rules.pki.issuer import Issuer
 from broker.server.rules.pki.seal import decrypt_root_key, unlock_ca_keys_with_passphrase
-from broker.wire.authority import CAInfoView, LockAuthority
+from broker.wire.authority.ca import CAInfoView, LockAuthority
+from broker.wire.authority.rollover import (
+    AbortRollover,
+    FinishRollover,
+    RolloverView,
+    StartRollover,
+)
 from broker.wire.base import Ack, Request
-from broker.wire.facts import (
+from broker.wire.cluster.failover import (
+    ListMergeConflictReviews,
+    MergeConflictListView,
+    RemoveStandby,
+)
+from broker.wire.hosts.renewal import RenewalAnswer, RenewCallerCertificate
+from broker.wire.ids import Service
+from broker.wire.journal.facts import (
     RolloverAborted,
     RolloverFinished,
     RolloverOldRootRetired,
     RolloverStarted,
 )
-from broker.wire.failover import ListMergeConflictReviews, MergeConflictListView, RemoveStandby
-from broker.wire.ids import Service
-from broker.wire.renewal import RenewalAnswer, RenewCallerCertificate
-from broker.wire.rollover import AbortRollover, FinishRollover, RolloverView, StartRollover
 from tests.broker.server.authority.key_distribution import load_node_ca_keys
 from tests.support.mesh.in_process_broker import PASSPHRASE, make_csr
 from tests.support.mesh.in_process_mesh import InProcessNode, install_fake_clock

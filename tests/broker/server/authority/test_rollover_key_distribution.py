@@ -16,18 +16,18 @@ from broker.server.rules.pki.seal import decrypt_root_key, unlock_ca_keys_with_p
 from broker.server.rules.pki.seal_format import decrypt_blob
 from broker.server.rules.pki.totp import decrypt_totp_secret, encrypt_totp_secret
 from broker.wire.base import Ack
-from broker.wire.facts import TOTPRotated
-from broker.wire.failover import NominateStandby, RemoveStandby
-from broker.wire.ids import Service
-from broker.wire.reasons import Reason
-from broker.wire.renewal import ForceRenewal
-from broker.wire.replication import (
+from broker.wire.cluster.failover import NominateStandby, RemoveStandby
+from broker.wire.cluster.replication import (
     EncryptedCAKeyPackage,
     FetchCAKey,
     GetRosterSyncPlan,
     InstallCAKey,
     RosterSyncPlan,
 )
+from broker.wire.hosts.renewal import ForceRenewal
+from broker.wire.ids import Service
+from broker.wire.journal.facts import TOTPRotated
+from broker.wire.reasons import Reason
 from tests.broker.server.authority.key_distribution import (
     fail_over_to_standby,
     find_decryptable_journal_secrets,

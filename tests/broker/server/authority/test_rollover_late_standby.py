@@ -10,7 +10,7 @@ from broker.server.authority.signing.crl import load_crls
 from broker.server.monitoring.shared_settings import standby_differences
 from broker.server.rules.pki.authority import der_to_pem
 from broker.server.rules.pki.crl import list_crl_serials, verify_crl
-from broker.wire.enrollment import CACertificatesAndCRLsReply, GetCACertificatesAndCRLs
+from broker.wire.hosts.enrollment import CACertificatesAndCRLsReply, GetCACertificatesAndCRLs
 from broker.wire.ids import Service
 from tests.support.mesh import guest_helpers
 from tests.support.mesh import rollover_steps as steps

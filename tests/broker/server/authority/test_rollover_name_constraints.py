@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from broker.common.errors import PolicyRefusedError
+from broker.wire.authority.policy import GetPolicy, PolicyPatch, PolicyView, SetPolicy
 from broker.wire.ids import Service
-from broker.wire.policy import GetPolicy, PolicyPatch, PolicyView, SetPolicy
 from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.mesh.rollover_mesh import RolloverMesh
 

@@ -22,14 +22,14 @@ from broker.server.cluster.replication.logic.conflict_resolution import (
     UnreplicatedEntry,
     find_ca_rollover_conflicts,
 )
-from broker.wire.facts import (
+from broker.wire.authority.rollover import RolloverPhase
+from broker.wire.journal.facts import (
     AnyFact,
     RecordOrigin,
     RolloverAborted,
     RolloverFinished,
     RolloverStarted,
 )
-from broker.wire.rollover import RolloverPhase
 from tests.support.ledger import merge_model
 
 NOW = UnixSeconds(1_000_000)

@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 
 from broker.wire.base import Ack
-from broker.wire.failover import RemoveStandby
+from broker.wire.cluster.failover import RemoveStandby
+from broker.wire.hosts.roster import RevocationAnswer, RevokeMember
 from broker.wire.ids import Service
 from broker.wire.node import GetStatus, StatusView
-from broker.wire.roster import RevocationAnswer, RevokeMember
 from tests.broker.server.authority.key_distribution import (
     find_decryptable_journal_secrets,
     unlock_with_credential,

@@ -12,16 +12,13 @@ from broker.server.authority.keys.vault import StoredCA, load_ca_key_directory
 from broker.server.rules.pki.authority import compute_sha256_fingerprint
 from broker.server.rules.pki.bundle import sign_bundle
 from broker.server.rules.pki.seal import decrypt_root_key, unlock_ca_keys_with_passphrase
-from broker.wire.authority import CAInfoView, LockAuthority, UnlockAuthority
+from broker.wire.authority.ca import CAInfoView, LockAuthority, UnlockAuthority
+from broker.wire.authority.key_slots import AddKeySlot, KeySlotChangeReply, RemoveKeySlot
+from broker.wire.authority.rollover import StartRollover
 from broker.wire.base import Ack, ErrorReply
+from broker.wire.cluster.failover_probes import DiscoveredMDNSService, ReportProbeResults
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
-from broker.wire.failover_probes import DiscoveredMDNSService, ReportProbeResults
-from broker.wire.ids import Service
-from broker.wire.key_slots import AddKeySlot, KeySlotChangeReply, RemoveKeySlot
-from broker.wire.messages import AnyReply
-from broker.wire.node import Membership
-from broker.wire.rollover import StartRollover
-from broker.wire.roster import (
+from broker.wire.hosts.roster import (
     GetHeartbeatPlan,
     GetTrustBundle,
     HeartbeatAnswer,
@@ -35,6 +32,9 @@ from broker.wire.roster import (
     TrustBundleInstalled,
     TrustBundleReply,
 )
+from broker.wire.ids import Service
+from broker.wire.messages import AnyReply
+from broker.wire.node import Membership
 from tests.support.mesh.in_process_broker import PASSPHRASE
 from tests.support.mesh.in_process_mesh import InProcessNode
 from tests.support.mesh.rollover_mesh import RolloverMesh, run_mesh_with_standby

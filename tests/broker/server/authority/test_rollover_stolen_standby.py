@@ -21,19 +21,8 @@ from broker.server.rules.pki.issuer import Issuer
 from broker.server.rules.pki.machine_key import derive_machine_public_key, sign_with_machine_key
 from broker.server.rules.pki.profile import LeafProfile
 from broker.wire.base import Ack
-from broker.wire.codec import encode_journal_record
-from broker.wire.facts import (
-    AnyFact,
-    CertificateRenewed,
-    MemberEndpointOrKeyChanged,
-    StandbyNominated,
-    StandbyReady,
-)
-from broker.wire.failover import NominateStandby, RemoveStandby
-from broker.wire.ids import Service
-from broker.wire.reasons import Reason
-from broker.wire.renewal import RenewalAnswer, RenewCallerCertificate
-from broker.wire.replication import (
+from broker.wire.cluster.failover import NominateStandby, RemoveStandby
+from broker.wire.cluster.replication import (
     EncryptedCAKeyPackage,
     FetchCAKey,
     MergeUnreplicatedEntries,
@@ -43,7 +32,9 @@ from broker.wire.replication import (
     UnreplicatedEntryBatch,
     UnreplicatedJournalEntry,
 )
-from broker.wire.roster import (
+from broker.wire.codec import encode_journal_record
+from broker.wire.hosts.renewal import RenewalAnswer, RenewCallerCertificate
+from broker.wire.hosts.roster import (
     AuthenticatedPeer,
     HeartbeatAnswer,
     RecordHeartbeat,
@@ -52,6 +43,15 @@ from broker.wire.roster import (
     WhoAmI,
     WhoAmIAnswer,
 )
+from broker.wire.ids import Service
+from broker.wire.journal.facts import (
+    AnyFact,
+    CertificateRenewed,
+    MemberEndpointOrKeyChanged,
+    StandbyNominated,
+    StandbyReady,
+)
+from broker.wire.reasons import Reason
 from tests.broker.server.authority.key_distribution import load_node_ca_keys, unlock_with_credential
 from tests.support.errors import has_reason
 from tests.support.mesh.backup_helpers import (

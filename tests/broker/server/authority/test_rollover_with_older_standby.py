@@ -18,7 +18,7 @@ from broker.server.rules.pki.authority import (
 )
 from broker.server.rules.pki.seal import unlock_ca_keys_with_passphrase
 from broker.server.rules.pki.seal_format import CASecretEncryptor
-from broker.wire.facts import RolloverStarted
+from broker.wire.journal.facts import RolloverStarted
 from tests.broker.server.authority.key_distribution import (
     fail_over_to_standby,
     load_node_ca_keys,

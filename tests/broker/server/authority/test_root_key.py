@@ -12,22 +12,22 @@ from broker.server.authority.keys.vault import load_ca_key_directory
 from broker.server.rules.pki import shared_root_key
 from broker.server.rules.pki.recovery_kit import format_recovery_secret, parse_recovery_secret
 from broker.server.subcommands.root_key import seal_root_key
-from broker.wire.authority import CAInfoView, GetCAInfo
+from broker.wire.authority.ca import CAInfoView, GetCAInfo
+from broker.wire.authority.key_slots import AddKeySlot, RemoveKeySlot
+from broker.wire.authority.recovery_kit import SetRootKeyAccess
+from broker.wire.authority.root_key import DeclineRootKey, SealRootKeyParams, ShareRootKey
 from broker.wire.base import Ack
-from broker.wire.console_api import DrillReport
-from broker.wire.fact_levels import LOGIN_LEVEL
-from broker.wire.failover import (
+from broker.wire.cluster.failover import (
     ListStandbys,
     PromoteNode,
     PromotionAnswer,
     RemoveStandby,
     StandbyListView,
 )
+from broker.wire.console_api import DrillReport
 from broker.wire.ids import Service
-from broker.wire.key_slots import AddKeySlot, RemoveKeySlot
+from broker.wire.journal.fact_levels import LOGIN_LEVEL
 from broker.wire.node import GetStatus, StatusView
-from broker.wire.recovery_kit import SetRootKeyAccess
-from broker.wire.root_key import DeclineRootKey, SealRootKeyParams, ShareRootKey
 from tests.support.mesh import key_slot_helpers
 from tests.support.mesh.backup_helpers import (
     RestoreTarget,

@@ -16,10 +16,11 @@ from broker.server.ledger.ledger import Ledger
 from broker.server.periodic import PeriodicTasks
 from broker.server.rules.pki.bundle import sign_bundle
 from broker.server.subsystems import build_subsystems
-from broker.wire.authority import CAInfoView, LockAuthority
+from broker.wire.authority.ca import CAInfoView, LockAuthority
 from broker.wire.base import Ack
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
-from broker.wire.enrollment import (
+from broker.wire.events import BundleChanged, RoleChanged
+from broker.wire.hosts.enrollment import (
     CACertificatesAndCRLsReply,
     CreateInvite,
     GetCACertificatesAndCRLs,
@@ -29,11 +30,8 @@ from broker.wire.enrollment import (
     JoinAnswer,
     PublicMeshInfoReply,
 )
-from broker.wire.events import BundleChanged, RoleChanged
-from broker.wire.ids import Service
-from broker.wire.node import GetNode, Membership, NodeEndpoint, NodeView
-from broker.wire.renewal import ReportOwnCertificate
-from broker.wire.roster import (
+from broker.wire.hosts.renewal import ReportOwnCertificate
+from broker.wire.hosts.roster import (
     GetHeartbeatPlan,
     GetTrustBundle,
     HeartbeatAnswer,
@@ -48,6 +46,8 @@ from broker.wire.roster import (
     TrustBundleInstalled,
     TrustBundleReply,
 )
+from broker.wire.ids import Service
+from broker.wire.node import GetNode, Membership, NodeEndpoint, NodeView
 from tests.support.mesh.in_process_broker import (
     InProcessBroker,
     get_issued_certificate,

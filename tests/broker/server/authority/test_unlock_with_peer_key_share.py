@@ -23,12 +23,8 @@ from broker.server.authority.changes.peer_unlock_key_shares import (
 )
 from broker.server.ledger.rows import JournalRow
 from broker.server.rules.pki.seal import unlock_ca_keys_with_slot_secret
-from broker.wire.authority import CAInfoView, LockAuthority
-from broker.wire.base import Ack
-from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
-from broker.wire.facts import MemberRenamed
-from broker.wire.ids import Service
-from broker.wire.key_slots import (
+from broker.wire.authority.ca import CAInfoView, LockAuthority
+from broker.wire.authority.key_slots import (
     FetchKeyShare,
     GetKeyShareTransferPlan,
     KeyShareReply,
@@ -37,8 +33,12 @@ from broker.wire.key_slots import (
     ReportKeyShareTransfer,
     StoreKeyShare,
 )
+from broker.wire.base import Ack
+from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
+from broker.wire.hosts.roster import RevocationAnswer, RevokeMember
+from broker.wire.ids import Service
+from broker.wire.journal.facts import MemberRenamed
 from broker.wire.reasons import Reason
-from broker.wire.roster import RevocationAnswer, RevokeMember
 from tests.support.errors import has_reason
 from tests.support.mesh.failover_helpers import MakeMesh, stop_primary_and_await_failover
 from tests.support.mesh.in_process_broker import InProcessBroker

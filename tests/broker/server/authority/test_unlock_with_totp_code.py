@@ -14,9 +14,9 @@ from broker.common.errors import (
 )
 from broker.server.authority.signing.unlock import WRONG_CODE_WINDOW_S, WRONG_CODES_MAX
 from broker.server.rules.pki.totp import STEP_S
-from broker.wire.authority import CAInfoView, LockAuthority
+from broker.wire.authority.ca import CAInfoView, LockAuthority
+from broker.wire.authority.key_slots import KeySlotChangeReply, UnlockWithTOTP
 from broker.wire.ids import Service
-from broker.wire.key_slots import KeySlotChangeReply, UnlockWithTOTP
 from broker.wire.reasons import Reason
 from tests.support.errors import has_reason
 from tests.support.mesh.in_process_broker import InProcessBroker

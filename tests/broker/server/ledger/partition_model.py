@@ -12,14 +12,14 @@ from broker.server.cluster.replication.logic.conflict_resolution import (
 )
 from broker.server.cluster.replication.logic.merge import MergeEntrySet
 from broker.server.cluster.replication.logic.merge_entries import build_merge_entry_set
-from broker.server.ledger.journal_pages import convert_row_to_replicated_entry
+from broker.server.ledger.journal.pages import convert_row_to_replicated_entry
 from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.rows import JournalRow
-from broker.wire import facts
+from broker.wire.cluster.replication import UnreplicatedJournalEntry
 from broker.wire.codec import decode_journal_record
-from broker.wire.facts import AnyFact
-from broker.wire.replication import UnreplicatedJournalEntry
-from broker.wire.stamp import LogicalTimestamp
+from broker.wire.journal import facts
+from broker.wire.journal.facts import AnyFact
+from broker.wire.journal.logical_timestamps import LogicalTimestamp
 from tests.support.ledger.fact_builders import (
     DAY_S,
     NOW,

@@ -2,9 +2,9 @@
 
 import pytest
 
-from broker.server.ledger import gaps, thefts
-from broker.wire import facts
-from broker.wire.facts import ConflictSide, MergeConflict, MergeConflictReviewed
+from broker.server.ledger.features import gaps, thefts
+from broker.wire.journal import facts
+from broker.wire.journal.facts import ConflictSide, MergeConflict, MergeConflictReviewed
 from tests.support.ledger.fact_builders import (
     DAY_S,
     NOW,

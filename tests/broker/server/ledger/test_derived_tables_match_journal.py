@@ -12,9 +12,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from broker.common.units import UnixSeconds
-from broker.server.ledger import projection
+from broker.server.ledger.projections import projection
 from broker.wire.codec import decode_journal_record
-from broker.wire.facts import (
+from broker.wire.journal.facts import (
     AnyFact,
     FailoverPromoted,
     MemberJoined,

@@ -5,11 +5,11 @@ from pathlib import Path
 import pytest
 
 from broker.common.units import UnixSeconds
-from broker.server.ledger import enrollment
+from broker.server.ledger.features import enrollment
 from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.rows import ApprovalRow, InviteRow, MeshRow
-from broker.wire import facts
-from broker.wire.policy import Policy
+from broker.wire.authority.policy import Policy
+from broker.wire.journal import facts
 from tests.support.ledger.fact_builders import (
     DAY_S,
     NOW,

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from broker.server.ledger.external_root import ExternalRoot
-from broker.wire.facts import RootCrossSigned
+from broker.server.ledger.projections.external_root import ExternalRoot
+from broker.wire.journal.facts import RootCrossSigned
 from tests.support.ledger.fact_builders import NOW, mesh_created
 from tests.support.ledger.ledger_helpers import both_backends, open_test_ledger
 

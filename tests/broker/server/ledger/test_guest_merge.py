@@ -12,7 +12,7 @@ from broker.server.cluster.replication.logic.conflict_resolution import (
 from broker.server.cluster.replication.reviews import describe_merge_conflict_review
 from broker.server.engine.core.batch import Batch
 from broker.server.ledger.ledger import Ledger
-from broker.wire.facts import AnyFact, GuestRevoked, MergeConflict, RecordOrigin
+from broker.wire.journal.facts import AnyFact, GuestRevoked, MergeConflict, RecordOrigin
 from tests.support.ledger import merge_model
 from tests.support.ledger.fact_builders import (
     NOW,

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from broker.server.ledger.inventory import EXPIRED_RETENTION_S
+from broker.server.ledger.queries.inventory import EXPIRED_RETENTION_S
 from tests.support.ledger.fact_builders import (
     DAY_S,
     NOW,

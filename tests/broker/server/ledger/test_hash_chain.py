@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from broker.common.errors import LedgerDamagedError
-from broker.server.ledger.journal import HASH_MISMATCH
+from broker.server.ledger.journal.chain import HASH_MISMATCH
 from broker.wire.codec import decode_journal_record
 from tests.support.ledger.fact_builders import (
     NOW,

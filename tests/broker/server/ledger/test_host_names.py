@@ -10,8 +10,8 @@ from broker.server.cluster.replication.logic.conflict_resolution import (
     plan_merge_of_unreplicated_entries,
 )
 from broker.server.ledger.ledger import Ledger
-from broker.wire import facts
-from broker.wire.facts import AnyFact
+from broker.wire.journal import facts
+from broker.wire.journal.facts import AnyFact
 from tests.support.ledger import merge_model
 from tests.support.ledger.fact_builders import (
     NOW,

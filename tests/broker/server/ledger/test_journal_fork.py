@@ -15,16 +15,18 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from broker.common.errors import ForkedError, LedgerDamagedError, StorageError
-from broker.server.ledger import journal, projection, replica
-from broker.server.ledger.journal_pages import estimate_max_replicated_size_bytes
+from broker.server.ledger.journal import chain as journal
+from broker.server.ledger.journal import replica
+from broker.server.ledger.journal.pages import estimate_max_replicated_size_bytes
+from broker.server.ledger.journal.replica import GENESIS
 from broker.server.ledger.ledger import Ledger
-from broker.server.ledger.replica import GENESIS
+from broker.server.ledger.projections import projection
 from broker.server.ledger.rows import JournalRow
 from broker.server.ledger.transactions import NO_TRANSACTION
-from broker.wire import facts
-from broker.wire.facts import AnyFact
+from broker.wire.cluster.replication import JournalPosition
+from broker.wire.journal import facts
+from broker.wire.journal.facts import AnyFact
 from broker.wire.reasons import Reason
-from broker.wire.replication import JournalPosition
 from tests.support.errors import has_reason
 from tests.support.ledger.fact_builders import (
     NOW,

@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 
 from broker.common.errors import LedgerDamagedError, StorageError
-from broker.server.ledger import projection, trimming
+from broker.server.ledger.journal import trimming
 from broker.server.ledger.ledger import Ledger
+from broker.server.ledger.projections import projection
 from broker.server.ledger.sqlite import archive
 from broker.server.ledger.sqlite.archive import SQLiteJournalArchive
 from broker.server.ledger.sqlite.file import verify_ledger_file_hash_chain

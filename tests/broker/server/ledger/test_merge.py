@@ -12,10 +12,10 @@ from broker.server.cluster.replication.logic.conflict_resolution import (
 )
 from broker.server.cluster.replication.logic.merge import MergeEntrySet
 from broker.server.cluster.replication.logic.merge_entries import build_merge_entry_set
-from broker.server.ledger import projection
-from broker.wire import facts
-from broker.wire.facts import RecordMergedFromFormerPrimary
-from broker.wire.stamp import LogicalTimestamp, get_original_logical_timestamp
+from broker.server.ledger.projections import projection
+from broker.wire.journal import facts
+from broker.wire.journal.facts import RecordMergedFromFormerPrimary
+from broker.wire.journal.logical_timestamps import LogicalTimestamp, get_original_logical_timestamp
 from tests.broker.server.ledger.partition_model import (
     INVITES,
     KEYS,
@@ -112,7 +112,7 @@ def _assert_host_names_and_invites_match_model(
     tables = projection.dump_derived_tables(ledger._connection)
     spent = {row[0]: (row[3], row[4]) for row in tables["totp_steps"]}
     assert spent == {
-        step: (uses[0].stamp.sort_key, uses[0].key_hash)
+        step: (uses[0].logical_time.sort_key, uses[0].key_hash)
         for step, uses in model.totp_uses_by_step.items()
     }
     for step_uses in model.totp_uses_by_step.values():

@@ -10,10 +10,10 @@ import pytest
 from msgspec.structs import replace
 
 from broker.common.units import UnixSeconds
+from broker.server.ledger.features.reviews import ReviewRow
 from broker.server.ledger.ledger import Ledger
-from broker.server.ledger.reviews import ReviewRow
-from broker.wire import facts
-from broker.wire.facts import AnyFact, RecordOrigin
+from broker.wire.journal import facts
+from broker.wire.journal.facts import AnyFact, RecordOrigin
 from tests.support.ledger.fact_builders import (
     DAY_S,
     NOW,

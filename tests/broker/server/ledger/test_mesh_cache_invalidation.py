@@ -6,8 +6,8 @@ That state is the mesh record, the CA key holders, the member count and the CA r
 from pathlib import Path
 
 from broker.server.ledger.ledger import Ledger
-from broker.wire import facts
-from broker.wire.facts import AnyFact
+from broker.wire.journal import facts
+from broker.wire.journal.facts import AnyFact
 from tests.support.ledger.fact_builders import (
     NOW,
     certificate_issued,

@@ -10,8 +10,8 @@ from broker.server.authority.revocation import memory as revocation_memory
 from broker.server.authority.signing import bundle, crl
 from broker.server.engine.core.batch import Batch
 from broker.server.holders.renewal_scheduling import hook_events
-from broker.server.ledger import offline_copy
 from broker.server.ledger.ledger import Ledger
+from broker.server.ledger.local import offline_copy
 
 
 @pytest.fixture

@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 from broker.common.errors import LedgerDamagedError, StorageError
 from broker.common.units import UnixSeconds
 from broker.server.ledger.ledger import Ledger
-from broker.wire import facts
-from broker.wire.facts import AnyFact
+from broker.wire.journal import facts
+from broker.wire.journal.facts import AnyFact
 from broker.wire.reasons import Reason
 from tests.broker.server.ledger.conftest import RESET_DATABASE_SQL
 from tests.support.errors import has_reason

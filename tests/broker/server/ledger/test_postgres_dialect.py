@@ -20,12 +20,13 @@ SQLITE_ONLY_STATEMENTS = {"trimming._TRIGGER", "replica._SET_ASIDE", "replica._C
 def ledger_sql_statements() -> list[tuple[str, str]]:
     """Return the name and text of every SQL constant in the backend-independent ledger modules."""
     found: list[tuple[str, str]] = []
-    for entry in pkgutil.iter_modules(package.__path__):
-        if entry.name in BACKEND_PACKAGES:
+    for entry in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
+        parts = entry.name.removeprefix(f"{package.__name__}.").split(".")
+        if parts[0] in BACKEND_PACKAGES:
             continue
-        module = importlib.import_module(f"{package.__name__}.{entry.name}")
+        module = importlib.import_module(entry.name)
         found += [
-            (f"{entry.name}.{name}", value)
+            (f"{parts[-1]}.{name}", value)
             for name, value in vars(module).items()
             if isinstance(value, str) and value.startswith(SQL_KEYWORDS)
         ]

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from broker.server.ledger.notifications import AlertRow
+from broker.server.ledger.local.notifications import AlertRow
 from tests.support.ledger.fact_builders import NOW
 from tests.support.ledger.ledger_helpers import both_backends, open_test_ledger
 

@@ -15,22 +15,25 @@ from broker.common.errors import (
     StorageError,
     UnknownKindError,
 )
-from broker.server.ledger import journal, journal_queries, projection, replica
-from broker.server.ledger.journal_pages import (
+from broker.server.ledger.journal import chain as journal
+from broker.server.ledger.journal import queries as journal_queries
+from broker.server.ledger.journal import replica
+from broker.server.ledger.journal.pages import (
     build_row_from_replicated_entry,
     build_rows_from_replicated_entries,
     convert_row_to_replicated_entry,
     estimate_max_replicated_size_bytes,
     get_journal_position,
 )
-from broker.server.ledger.replica import GENESIS, sample_sequences_to_find_divergence
+from broker.server.ledger.journal.replica import GENESIS, sample_sequences_to_find_divergence
+from broker.server.ledger.projections import projection
 from broker.server.ledger.rows import JournalRow
 from broker.server.ledger.transactions import NO_TRANSACTION
-from broker.wire import facts
+from broker.wire.cluster.replication import MARKS_MAX, JournalPosition
 from broker.wire.codec import encode_journal_record
-from broker.wire.facts import AnyFact
+from broker.wire.journal import facts
+from broker.wire.journal.facts import AnyFact
 from broker.wire.reasons import Reason
-from broker.wire.replication import MARKS_MAX, JournalPosition
 from tests.support.errors import has_reason
 from tests.support.ledger.fact_builders import (
     NOW,

@@ -9,9 +9,9 @@ import pytest
 
 from broker.common.units import UnixSeconds
 from broker.server.ledger.ledger import Ledger
-from broker.server.ledger.projection import rebuild_derived_tables
+from broker.server.ledger.projections.projection import rebuild_derived_tables
 from broker.wire.codec import encode_journal_record
-from broker.wire.facts import (
+from broker.wire.journal.facts import (
     AnyFact,
     MeshCreated,
     RecordMergedFromFormerPrimary,

@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from broker.server.ledger import roster_queries as roster_reads
-from broker.server.ledger.inventory import REVOCATION_QUERIES
 from broker.server.ledger.ledger import Ledger
-from broker.wire import facts
+from broker.server.ledger.queries import roster as roster_reads
+from broker.server.ledger.queries.inventory import REVOCATION_QUERIES
+from broker.wire.journal import facts
 from tests.support.ledger.fact_builders import (
     DAY_S,
     NOW,

@@ -6,8 +6,9 @@ from pathlib import Path
 import pytest
 
 from broker.common.errors import LedgerDamagedError
-from broker.server.ledger import projection, schema
-from broker.wire import facts
+from broker.server.ledger import schema
+from broker.server.ledger.projections import projection
+from broker.wire.journal import facts
 from tests.support.ledger.fact_builders import (
     NOW,
     certificate_issued,

@@ -4,11 +4,11 @@ from pathlib import Path
 
 import pytest
 
-from broker.server.ledger import roster_queries
 from broker.server.ledger.ledger import Ledger
-from broker.server.ledger.projection import dump_derived_tables
-from broker.wire import facts
+from broker.server.ledger.projections.projection import dump_derived_tables
+from broker.server.ledger.queries import roster as roster_queries
 from broker.wire.ids import ServedState
+from broker.wire.journal import facts
 from tests.support.ledger.fact_builders import (
     DAY_S,
     NOW,

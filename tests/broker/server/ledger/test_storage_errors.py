@@ -14,8 +14,8 @@ import pytest
 
 from broker.common.errors import LedgerDamagedError, StorageError
 from broker.common.units import UnixSeconds
-from broker.server.ledger import projection
 from broker.server.ledger.ledger import Ledger
+from broker.server.ledger.projections import projection
 from broker.wire.reasons import Reason
 from tests.support.errors import has_reason
 from tests.support.ledger.fact_builders import (

@@ -11,14 +11,14 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from broker.common.units import UnixSeconds
-from broker.server.ledger import projection
+from broker.server.ledger.journal.superseded_rows import find_superseded_rows
+from broker.server.ledger.projections import projection
 from broker.server.ledger.sql_common import JournalRowContext
-from broker.server.ledger.superseded_rows import find_superseded_rows
 from broker.server.ledger.tables import recreate_derived_tables
-from broker.wire import facts
 from broker.wire.codec import encode_journal_record
-from broker.wire.facts import AnyFact
 from broker.wire.ids import ServedState
+from broker.wire.journal import facts
+from broker.wire.journal.facts import AnyFact
 from tests.support.ledger.fact_builders import (
     DAY_S,
     NOW,

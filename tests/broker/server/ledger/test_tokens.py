@@ -7,8 +7,8 @@ import pytest
 from broker.common.units import UnixSeconds
 from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.rows import TokenRow
-from broker.wire import facts
 from broker.wire.codec import encode_journal_record
+from broker.wire.journal import facts
 from tests.support.ledger.fact_builders import DAY_S, NOW, mesh_created
 from tests.support.ledger.ledger_helpers import both_backends, open_test_ledger, write
 

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from broker.common.units import UnixSeconds
-from broker.server.ledger import projection
-from broker.wire import facts
+from broker.server.ledger.projections import projection
+from broker.wire.journal import facts
 from tests.support.ledger.fact_builders import (
     NOW,
     certificate_issued,

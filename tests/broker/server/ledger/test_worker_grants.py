@@ -9,8 +9,8 @@ import pytest
 
 from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.rows import WorkerGrantRow
-from broker.wire import facts
 from broker.wire.codec import encode_journal_record
+from broker.wire.journal import facts
 from tests.support.ledger.fact_builders import (
     NOW,
     make_member_renamed_record,

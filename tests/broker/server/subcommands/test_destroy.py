@@ -18,7 +18,7 @@ from broker.server.ledger.sqlite.file import verify_ledger_file_hash_chain
 from broker.server.rules.pki.recovery_kit import format_recovery_secret
 from broker.server.subcommands.create import create_mesh
 from broker.server.subcommands.destroy import destroy_mesh
-from broker.wire.backup import AUDIT_EXPORT_FILE, DestroyParams, DestroyResult
+from broker.wire.cluster.backup import AUDIT_EXPORT_FILE, DestroyParams, DestroyResult
 from tests.support.mesh.backup_helpers import RestoreTarget, take_backup
 from tests.support.mesh.in_process_broker import PASSPHRASE, InProcessBroker
 from tests.support.mesh.in_process_mesh import InProcessMesh

@@ -34,7 +34,7 @@ from broker.server.rules.pki.chain import parse_der_certificate
 from broker.server.subcommands.drill_failover import FailoverDrill
 from broker.server.subcommands.snapshot import copy_ca_key_directory
 from broker.wire.console_api import DrillCheckResult, DrillReport
-from broker.wire.facts import MemberRevoked
+from broker.wire.journal.facts import MemberRevoked
 from tests.support.mesh.failover_drill_helpers import FailoverDrillTestMesh
 from tests.support.polling import eventually
 

@@ -17,7 +17,7 @@ from broker.common.errors import FileRejectedError
 from broker.server.rules.pki.external_constraints import ExternalChain
 from broker.server.rules.pki.external_root import cross_sign_mesh_root
 from broker.server.rules.pki.renew_issuer import IntermediateProfile, reissue_issuing_certificate
-from broker.wire.guests import GuestCertificateIssued, IssueGuestCertificate
+from broker.wire.certificates.guests import GuestCertificateIssued, IssueGuestCertificate
 from broker.wire.ids import Service
 from tests.support.mesh.ca_lifetime_helpers import reissue_intermediate
 from tests.support.mesh.external_root_helpers import (

@@ -15,17 +15,18 @@ from broker.server.engine.node.ledger_factory import (
     copy_local_ledger,
     open_local_ledger,
 )
-from broker.server.ledger import copying, projection
+from broker.server.ledger import copying
 from broker.server.ledger.ledger import Ledger
+from broker.server.ledger.projections import projection
 from broker.server.ledger.rows import JournalHead
 from broker.server.subcommands.migrate import (
     dry_run_ledger_migration,
     migrate_ledger_to_other_backend,
 )
-from broker.wire.cross_sign_and_migrate import LedgerMigrationParams
-from broker.wire.enrollment import EnrollmentView, SetTOTPEnrollmentOpen
+from broker.wire.authority.cross_sign_and_migrate import LedgerMigrationParams
+from broker.wire.hosts.enrollment import EnrollmentView, SetTOTPEnrollmentOpen
 from broker.wire.ids import Service
-from broker.wire.notifications import Notification
+from broker.wire.monitoring.notifications import Notification
 from broker.wire.reasons import Reason
 from tests.support.errors import has_reason
 from tests.support.mesh.in_process_broker import InProcessBroker

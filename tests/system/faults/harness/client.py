@@ -18,7 +18,7 @@ import msgspec
 from broker.common.clock import boottime_ms
 from broker.common.errors import ErrorCode
 from broker.server.rules.pki.csr import parse_csr
-from broker.wire.operator_names import OPERATOR_HEADER
+from broker.wire.people.operator_names import OPERATOR_HEADER
 from tests.system.faults.harness.http_probe import (
     HTTPRequest,
     HTTPTarget,

@@ -14,7 +14,7 @@ from broker.common.errors import MeshError
 from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.sqlite.file import connect, verify_ledger_file_hash_chain
 from broker.wire.codec import decode_journal_record
-from broker.wire.facts import (
+from broker.wire.journal.facts import (
     AnyFact,
     CertificateIssued,
     CertificateRenewed,

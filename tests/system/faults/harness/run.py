@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 from random import Random
 
 from broker.common.clock import boottime_ms
-from broker.wire.approval import ApprovalListView
-from broker.wire.failover import MergeConflictListView
+from broker.wire.cluster.failover import MergeConflictListView
+from broker.wire.hosts.approval import ApprovalListView
 from broker.wire.node import NodeView
 from tests.support.polling import eventually
 from tests.system.faults.harness import leftovers

@@ -17,16 +17,16 @@ from broker.wire.console_api import (
     CreateInviteBody,
     InviteCreated,
 )
-from broker.wire.enrollment import JoinAnswer
-from broker.wire.invite import decode_invite
+from broker.wire.hosts.enrollment import JoinAnswer
+from broker.wire.hosts.invite import decode_invite
+from broker.wire.hosts.renewal import RenewalAnswer
+from broker.wire.hosts.roster import HeartbeatAnswer, RevocationAnswer
 from broker.wire.mesh_api import (
     HeartbeatBody,
     JoinBody,
     RenewCertificateBody,
     ReportInstalledCertificateBody,
 )
-from broker.wire.renewal import RenewalAnswer
-from broker.wire.roster import HeartbeatAnswer, RevocationAnswer
 from tests.system.faults.harness.client import (
     Client,
     KeyAndCSR,

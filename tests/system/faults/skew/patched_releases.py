@@ -25,7 +25,7 @@ SourcePatch = tuple[str, str, str]
 
 OLDER: tuple[SourcePatch, ...] = (
     (
-        "broker/wire/liveness.py",
+        "broker/wire/processes/liveness.py",
         '    beat_every_ms: Count\n    node: Text = ""\n',
         "    beat_every_ms: Count\n",
     ),
@@ -33,12 +33,12 @@ OLDER: tuple[SourcePatch, ...] = (
 )
 NEWER: tuple[SourcePatch, ...] = (
     (
-        "broker/wire/liveness.py",
+        "broker/wire/processes/liveness.py",
         "    wire: Count\n",
         '    wire: Count\n    flavour: Text = "new"\n',
     ),
     (
-        "broker/wire/liveness.py",
+        "broker/wire/processes/liveness.py",
         "class Goodbye(Request",
         (
             'class GetWeather(Request, frozen=True, tag="get-weather"):\n'
@@ -55,7 +55,7 @@ NEWER: tuple[SourcePatch, ...] = (
         "        if not ctx.is_in_mesh():\n",
         (
             "        from broker.wire.base import Ack\n"
-            "        from broker.wire.liveness import GetWeather\n\n"
+            "        from broker.wire.processes.liveness import GetWeather\n\n"
             "        ctx.ask(GetWeather(), Ack)\n"
             "        if not ctx.is_in_mesh():\n"
         ),

@@ -21,7 +21,7 @@ from broker.cli.probe_option import probe_option
 from broker.common.deploy.files import KEYSTORE, TRUSTSTORE
 from broker.common.deploy.service import ServiceDescription
 from broker.common.deploy.sites import read_sites
-from broker.wire.guests import (
+from broker.wire.certificates.guests import (
     KeyType,
 )
 

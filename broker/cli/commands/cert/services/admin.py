@@ -23,9 +23,9 @@ from broker.common.duration import Duration, format_due_in, format_duration_floo
 from broker.common.errors import ConflictError, NotFoundError
 from broker.common.runtime.exit_codes import Exit
 from broker.common.text import abbreviate_list
-from broker.wire import guests as wire
-from broker.wire.deployments import Deployment
-from broker.wire.problems import ProblemCode
+from broker.wire.certificates import guests as wire
+from broker.wire.certificates.deployments import Deployment
+from broker.wire.monitoring.problems import ProblemCode
 
 
 def _fetch_rows(api: APIClient) -> list[dict[str, Any]]:

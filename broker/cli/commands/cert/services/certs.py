@@ -44,10 +44,10 @@ from broker.common.runtime import locks
 from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.files import ensure_private_directory, write_atomic_keep_group_read
 from broker.common.text import abbreviate_list
+from broker.wire.certificates.deployments import DeploymentReport, SourceFault, judge_report
 from broker.wire.console_api import CertificateView
-from broker.wire.deployments import DeploymentReport, SourceFault, judge_report
 from broker.wire.hostname import is_dns_name
-from broker.wire.problems import ProblemCode
+from broker.wire.monitoring.problems import ProblemCode
 
 REQUEST_TIMEOUT_MS = 30_000
 """The node looks at its service certificates every few seconds."""

@@ -15,8 +15,8 @@ from broker.common.deploy.containers import Container
 from broker.common.deploy.service import ServiceDescription
 from broker.common.deploy.sites import Site
 from broker.common.settings.probe_target import list_client_paths, parse_tls_probe_target
-from broker.wire.problems import ProblemCode
-from broker.wire.replacement import REQUIRED_SITES_MAX
+from broker.wire.hosts.replacement import REQUIRED_SITES_MAX
+from broker.wire.monitoring.problems import ProblemCode
 
 
 class ServiceChange(NamedTuple):

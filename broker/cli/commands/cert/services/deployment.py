@@ -36,8 +36,8 @@ from broker.common.deploy.service import (
 from broker.common.deploy.sites import read_sites
 from broker.common.display.formatting import format_rfc3339
 from broker.common.errors import ConflictError, MeshError
-from broker.wire.deployments import DeploymentReport
-from broker.wire.problems import ProblemCode
+from broker.wire.certificates.deployments import DeploymentReport
+from broker.wire.monitoring.problems import ProblemCode
 
 
 class _Before(NamedTuple):

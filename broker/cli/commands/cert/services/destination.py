@@ -35,7 +35,7 @@ from broker.common.host.service_files import (
     resolve_user_and_group,
 )
 from broker.common.runtime.unsafe_dirs import read_file_in_untrusted_directory
-from broker.wire.problems import ProblemCode
+from broker.wire.monitoring.problems import ProblemCode
 
 
 def plan(

@@ -13,8 +13,8 @@ from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.common.display import dns_records, wildcards
 from broker.common.errors import NotPrimaryError
 from broker.common.text import abbreviate_list
-from broker.wire.guests import get_service_name
-from broker.wire.roster import GetMember
+from broker.wire.certificates.guests import get_service_name
+from broker.wire.hosts.roster import GetMember
 
 
 @click.command(cls=CommandWithGlobalOptions)

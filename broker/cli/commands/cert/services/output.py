@@ -14,9 +14,9 @@ from broker.common.deploy.files import KEYSTORE, KEYSTORE_PASSWORD, TRUSTSTORE
 from broker.common.deploy.service import ServiceDescription, ServiceStatus
 from broker.common.runtime.exit_codes import Exit
 from broker.common.settings.probe_target import choose_server_name, parse_tls_probe_target
-from broker.wire.deployments import DeploymentReport
+from broker.wire.certificates.deployments import DeploymentReport
 from broker.wire.hostname import is_dns_name
-from broker.wire.problems import ProblemCode
+from broker.wire.monitoring.problems import ProblemCode
 
 
 def format_repeated_option(option: str, values: Iterable[str]) -> str:

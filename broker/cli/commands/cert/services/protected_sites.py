@@ -8,7 +8,7 @@ from broker.cli.node.settings_change import change_settings
 from broker.common.display.proxy_configs import get_service_label
 from broker.common.errors import MeshError
 from broker.common.settings.probe_target import parse_tls_probe_target
-from broker.wire.problems import ProblemCode
+from broker.wire.monitoring.problems import ProblemCode
 
 
 class Service(NamedTuple):

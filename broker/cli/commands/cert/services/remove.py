@@ -17,7 +17,7 @@ from broker.common.duration import Duration
 from broker.common.errors import NotFoundError, NotPrimaryError
 from broker.common.runtime.exit_codes import Exit
 from broker.wire.hostname import is_dns_name
-from broker.wire.problems import ProblemCode
+from broker.wire.monitoring.problems import ProblemCode
 
 
 def _find_use(service: ServiceFiles, config: ServiceDescription) -> str:

@@ -12,8 +12,8 @@ from broker.cli.context import CLIContext
 from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.common.deploy.service import ServiceDescription
 from broker.common.runtime.exit_codes import Exit
-from broker.wire.deployments import DeploymentReport
-from broker.wire.problems import ProblemCode
+from broker.wire.certificates.deployments import DeploymentReport
+from broker.wire.monitoring.problems import ProblemCode
 
 _HARM = "so a bad renewal can be neither refused nor rolled back"
 

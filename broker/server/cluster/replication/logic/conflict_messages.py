@@ -10,9 +10,9 @@ from collections.abc import Callable
 
 from broker.common.display.formatting import short_id
 from broker.common.duration import format_duration
-from broker.wire.access import KIND_NOUNS, AccessKind
-from broker.wire.facts import ConflictSide
-from broker.wire.failover import MergeConflictSideView
+from broker.wire.cluster.failover import MergeConflictSideView
+from broker.wire.journal.facts import ConflictSide
+from broker.wire.people.access import KIND_NOUNS, AccessKind
 
 _LEGACY_SIDE = re.compile(r"(?:member ([0-9a-f]+) \(.*\), )?by (\S+) in term \d+, row \d+")
 _KEY_HOLDER_ROLES = frozenset({"nominated", "standby"})

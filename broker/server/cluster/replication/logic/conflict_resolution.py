@@ -32,10 +32,14 @@ from broker.common.display.rejoin_hint import NAME_LOST_REASONS
 from broker.common.errors import StaleTermError
 from broker.server.cluster.replication.logic import merge
 from broker.server.cluster.replication.logic.merge_entries import build_merge_entry_set
-from broker.wire import facts
+from broker.wire.cluster.replication import UnreplicatedJournalEntry
 from broker.wire.codec import decode_journal_record
-from broker.wire.replication import UnreplicatedJournalEntry
-from broker.wire.stamp import LogicalTimestamp, StampedFact, get_original_logical_timestamp
+from broker.wire.journal import facts
+from broker.wire.journal.logical_timestamps import (
+    LogicalTimestamp,
+    TimestampedFact,
+    get_original_logical_timestamp,
+)
 
 REPEATED_RULE = "repeated"
 
@@ -43,7 +47,7 @@ REPEATED_RULE = "repeated"
 class ConflictingRecord(msgspec.Struct, frozen=True):
     """One of two conflicting journal records. `member_id` is empty if it admits no member."""
 
-    stamp: LogicalTimestamp
+    logical_time: LogicalTimestamp
     member_id: str
     value: str
 
@@ -78,7 +82,12 @@ class ConflictResolution(msgspec.Struct, frozen=True):
     @property
     def review_id(self) -> str:
         """A deterministic ID for this conflict, identical on every node."""
-        parts = (self.rule, self.subject, self.kept.stamp.sort_key, self.lost.stamp.sort_key)
+        parts = (
+            self.rule,
+            self.subject,
+            self.kept.logical_time.sort_key,
+            self.lost.logical_time.sort_key,
+        )
         return hashlib.sha256("\0".join(parts).encode()).hexdigest()[:32]
 
 
@@ -108,27 +117,31 @@ def resolve_conflicts(fact_set: merge.MergeEntrySet) -> tuple[ConflictResolution
 
 def _resolve_repeated_joins(fact_set: merge.MergeEntrySet) -> Iterator[ConflictResolution]:
     for pair in sorted(fact_set.repeated_joins.items()):
-        lost, kept = (ConflictingRecord(fact_set.joins_by_member[m].stamp, m, "") for m in pair)
+        lost, kept = (
+            ConflictingRecord(fact_set.joins_by_member[m].logical_time, m, "") for m in pair
+        )
         yield ConflictResolution(REPEATED_RULE, fact_set.host(kept.member_id), kept, lost)
 
 
 def _build_credential_use(
-    fact_set: merge.MergeEntrySet, stamp: LogicalTimestamp, member_id: str
+    fact_set: merge.MergeEntrySet, logical_time: LogicalTimestamp, member_id: str
 ) -> ConflictingRecord:
     """Attribute the use of a credential to the identity that its host ended up with."""
-    return ConflictingRecord(stamp, fact_set.repeated_joins.get(member_id, member_id), "")
+    return ConflictingRecord(logical_time, fact_set.repeated_joins.get(member_id, member_id), "")
 
 
 def _resolve_invite_reuse(fact_set: merge.MergeEntrySet) -> Iterator[ConflictResolution]:
     for invite_id, uses in sorted(fact_set.invites.items()):
-        sides = [_build_credential_use(fact_set, use.stamp, use.member_id) for use in uses]
+        sides = [_build_credential_use(fact_set, use.logical_time, use.member_id) for use in uses]
         yield from _resolve_in_favor_of_first_record("invite", invite_id, sides)
 
 
 def _resolve_totp_reuse_conflicts(fact_set: merge.MergeEntrySet) -> Iterator[ConflictResolution]:
     for step, uses in sorted(fact_set.totp_uses_by_step.items()):
         sides = [
-            _build_credential_use(fact_set, use.stamp, fact_set.find_member_enrolled_with_totp(use))
+            _build_credential_use(
+                fact_set, use.logical_time, fact_set.find_member_enrolled_with_totp(use)
+            )
             for use in uses
         ]
         yield from _resolve_in_favor_of_first_record("totp", str(step), sides)
@@ -151,9 +164,9 @@ def _find_revoked_invite_conflicts(fact_set: merge.MergeEntrySet) -> Iterator[Co
     for invite_id, withdrawal in sorted(fact_set.revoked_invites.items()):
         for use in fact_set.invites.get(invite_id, ()):
             if use.member_id not in fact_set.revoked:
-                kept = ConflictingRecord(use.stamp, use.member_id, "")
+                kept = ConflictingRecord(use.logical_time, use.member_id, "")
                 yield ConflictResolution(
-                    "withdrawn", invite_id, kept, ConflictingRecord(withdrawal.stamp, "", "")
+                    "withdrawn", invite_id, kept, ConflictingRecord(withdrawal.logical_time, "", "")
                 )
 
 
@@ -166,8 +179,8 @@ def _resolve_totp_reuse_without_key_hash(
         for use in others:
             if not use.key_hash:
                 sides = (
-                    ConflictingRecord(kept.stamp, "", ""),
-                    ConflictingRecord(use.stamp, "", ""),
+                    ConflictingRecord(kept.logical_time, "", ""),
+                    ConflictingRecord(use.logical_time, "", ""),
                 )
                 yield ConflictResolution("totp", str(step), *sides)
 
@@ -178,7 +191,7 @@ def _resolve_duplicate_host_names(
     excluded = frozenset(losers)
     for host, members in sorted(fact_set.hosts.items()):
         sides = [
-            ConflictingRecord(fact_set.joins_by_member[member_id].stamp, member_id, "")
+            ConflictingRecord(fact_set.joins_by_member[member_id].logical_time, member_id, "")
             for member_id in members
             if member_id not in excluded
         ]
@@ -196,8 +209,8 @@ def _find_concurrent_writes(fact_set: merge.MergeEntrySet) -> Iterator[ConflictR
         if member_id in fact_set.revoked:
             continue
         kept = writes[max(writes)]
-        for stamp in sorted(fact_set.heads(register)):
-            lost = writes[stamp]
+        for logical_time in sorted(fact_set.heads(register)):
+            lost = writes[logical_time]
             if lost.value != kept.value:
                 yield ConflictResolution(
                     rule,
@@ -208,7 +221,7 @@ def _find_concurrent_writes(fact_set: merge.MergeEntrySet) -> Iterator[ConflictR
 
 
 def _convert_write_to_record(write: merge.LastWriterWinsWrite) -> ConflictingRecord:
-    return ConflictingRecord(write.stamp, "", write.value)
+    return ConflictingRecord(write.logical_time, "", write.value)
 
 
 MEMBER_SUBJECT_RULES = frozenset({"role", "name"})
@@ -284,7 +297,7 @@ class JournalMergeQueries(Protocol):
     def contains_original_entry(self, origin: facts.RecordOrigin) -> bool:
         """Return whether this journal already has the entry, as written or as a merged copy."""
 
-    def find_potential_conflicts(self, fact: facts.AnyFact) -> Iterable[StampedFact]:
+    def find_potential_conflicts(self, fact: facts.AnyFact) -> Iterable[TimestampedFact]:
         """Return at least the facts that could conflict with `fact`.
 
         For a join or rename: the active members with that name, and the promotions. For an invite
@@ -354,14 +367,14 @@ def _iter_entries_not_yet_merged(
 
 def _collect_records(
     orphans: Sequence[UnreplicatedEntry], ledger: JournalMergeQueries
-) -> tuple[list[StampedFact], list[StampedFact]]:
+) -> tuple[list[TimestampedFact], list[TimestampedFact]]:
     """Return the local records related to the unreplicated entries, and those entries' records."""
     related = {
-        stamp: fact
+        logical_time: fact
         for orphan in orphans
-        for stamp, fact in ledger.find_potential_conflicts(orphan.fact)
+        for logical_time, fact in ledger.find_potential_conflicts(orphan.fact)
     }
-    local = [(stamp, related[stamp]) for stamp in sorted(related)]
+    local = [(logical_time, related[logical_time]) for logical_time in sorted(related)]
     return local, [
         (get_original_logical_timestamp(orphan.origin), orphan.fact) for orphan in orphans
     ]
@@ -384,7 +397,7 @@ def _build_loser_revocations(
         for resolution in reversed(tuple(resolutions))
         if resolution.losing_member_id
     }
-    for member_id in sorted(first, key=lambda loser: first[loser].lost.stamp):
+    for member_id in sorted(first, key=lambda loser: first[loser].lost.logical_time):
         resolution = first[member_id]
         yield facts.MemberRevoked(
             member_id=member_id,
@@ -399,7 +412,7 @@ def _build_loser_revocations(
 
 def _extend_revocations_to_repeated_joins(
     fact_set: merge.MergeEntrySet,
-    records: Iterable[StampedFact],
+    records: Iterable[TimestampedFact],
     resolutions: Iterable[ConflictResolution],
 ) -> Iterator[facts.MemberRevoked]:
     """Revoke the identity that a host ended up with, if its earlier one was revoked."""
@@ -427,8 +440,8 @@ def _format_revocation_reason(fact_set: merge.MergeEntrySet, resolution: Conflic
         host=_get_host_name_or_unknown(fact_set, winner.member_id)
     )
     return (
-        f"{facts.MERGE_REASON_PREFIX}{reason}, on {winner.stamp.node} at "
-        f"{format_rfc3339(winner.stamp.at)}"
+        f"{facts.MERGE_REASON_PREFIX}{reason}, on {winner.logical_time.node} at "
+        f"{format_rfc3339(winner.logical_time.at)}"
     )
 
 
@@ -437,7 +450,7 @@ def _build_merge_conflict_record(
     resolution: ConflictResolution,
     written: Mapping[LogicalTimestamp, facts.AnyFact],
 ) -> facts.MergeConflict:
-    kept, lost = (written.get(side.stamp) for side in (resolution.kept, resolution.lost))
+    kept, lost = (written.get(side.logical_time) for side in (resolution.kept, resolution.lost))
     if isinstance(kept, facts.PolicyChanged) and isinstance(lost, facts.PolicyChanged):
         kept_diff, lost_diff = describe_policy_differences(kept.policy, lost.policy)
         resolution = replace(
@@ -460,7 +473,9 @@ def _build_merge_conflict_record(
 
 def _build_stored_conflict_side(side: ConflictingRecord) -> facts.ConflictSide:
     """Convert a conflict's winning or losing record to the form stored in the journal."""
-    return facts.ConflictSide(side.stamp.node, side.stamp.at, side.member_id, side.value)
+    return facts.ConflictSide(
+        side.logical_time.node, side.logical_time.at, side.member_id, side.value
+    )
 
 
 def _describe_conflicting_record(fact_set: merge.MergeEntrySet, side: ConflictingRecord) -> str:
@@ -469,8 +484,8 @@ def _describe_conflicting_record(fact_set: merge.MergeEntrySet, side: Conflictin
         description = (
             f"member {side.member_id} ({_get_host_name_or_unknown(fact_set, side.member_id)})"
         )
-    stamp = side.stamp
-    origin = f"by {stamp.node} in term {stamp.term}, row {stamp.sequence}"
+    logical_time = side.logical_time
+    origin = f"by {logical_time.node} in term {logical_time.term}, row {logical_time.sequence}"
     return f"{description}, {origin}" if description else origin
 
 

@@ -5,7 +5,7 @@ associative and idempotent. Each merge rule is a view of the set, so nodes with 
 the same roster regardless of arrival order or duplicates. Entries are never removed, so a
 revocation is permanent.
 
-Every entry sorts by its `stamp`. An exclusive resource belongs to its earliest owner by the
+Every entry sorts by its `logical_time`. An exclusive resource belongs to its earliest owner by the
 writers' wall clocks (`LogicalTimestamp.age`). A register takes the value with the highest logical
 timestamp, which does not depend on clocks.
 """
@@ -17,7 +17,7 @@ from typing import TypeVar
 
 import msgspec
 
-from broker.wire.stamp import LogicalTimestamp
+from broker.wire.journal.logical_timestamps import LogicalTimestamp
 
 ENROLLMENT = "enrollment"
 """Register for the enrollment window, with the values `open` and `closed`."""
@@ -51,7 +51,7 @@ def make_member_name_register_key(member_id: str) -> str:
 class JoinEntry(msgspec.Struct, frozen=True, order=True):
     """A member's enrollment. `restored` marks a primary that was restored from a backup."""
 
-    stamp: LogicalTimestamp
+    logical_time: LogicalTimestamp
     member_id: str
     host: str
     restored: bool = False
@@ -60,7 +60,7 @@ class JoinEntry(msgspec.Struct, frozen=True, order=True):
 class CertificateEntry(msgspec.Struct, frozen=True, order=True):
     """An issued certificate."""
 
-    stamp: LogicalTimestamp
+    logical_time: LogicalTimestamp
     member_id: str
     serial: str
     not_before: int
@@ -70,14 +70,14 @@ class CertificateEntry(msgspec.Struct, frozen=True, order=True):
 class RevocationEntry(msgspec.Struct, frozen=True, order=True):
     """A member's revocation."""
 
-    stamp: LogicalTimestamp
+    logical_time: LogicalTimestamp
     member_id: str
 
 
 class Redemption(msgspec.Struct, frozen=True, order=True):
     """A use of an invite."""
 
-    stamp: LogicalTimestamp
+    logical_time: LogicalTimestamp
     invite_id: str
     member_id: str
 
@@ -85,7 +85,7 @@ class Redemption(msgspec.Struct, frozen=True, order=True):
 class InviteRevocation(msgspec.Struct, frozen=True, order=True):
     """The revocation of an invite, by a primary that had not seen the invite used."""
 
-    stamp: LogicalTimestamp
+    logical_time: LogicalTimestamp
     invite_id: str
 
 
@@ -95,7 +95,7 @@ class TOTPUse(msgspec.Struct, frozen=True, order=True):
     `key_hash` is empty if the key is unknown.
     """
 
-    stamp: LogicalTimestamp
+    logical_time: LogicalTimestamp
     step: int
     key_hash: str
 
@@ -106,7 +106,7 @@ class LastWriterWinsWrite(msgspec.Struct, frozen=True, order=True):
     `supersedes` holds the earlier writes that its writer had seen.
     """
 
-    stamp: LogicalTimestamp
+    logical_time: LogicalTimestamp
     register: str
     value: str
     supersedes: frozenset[LogicalTimestamp] = frozenset()
@@ -115,14 +115,14 @@ class LastWriterWinsWrite(msgspec.Struct, frozen=True, order=True):
 class PromotionEntry(msgspec.Struct, frozen=True, order=True):
     """A member's promotion to primary, which is the first journal entry of its term."""
 
-    stamp: LogicalTimestamp
+    logical_time: LogicalTimestamp
     member_id: str
 
 
 class ConflictReviewOpened(msgspec.Struct, frozen=True, order=True):
     """A record that a split-brain conflict was submitted for operator review."""
 
-    stamp: LogicalTimestamp
+    logical_time: LogicalTimestamp
     review_id: str
 
 
@@ -161,7 +161,7 @@ class MergeEntrySet:
     def revoked(self) -> Mapping[str, LogicalTimestamp]:
         """The earliest revocation timestamp by member ID, including members not seen joining."""
         first = _get_earliest_entry_per_member(self._entries_of_kind(RevocationEntry))
-        return {member_id: entry.stamp for member_id, entry in first.items()}
+        return {member_id: entry.logical_time for member_id, entry in first.items()}
 
     @cached_property
     def active_member_ids(self) -> frozenset[str]:
@@ -218,9 +218,9 @@ class MergeEntrySet:
             known = (
                 at
                 for at, older in aged
-                if self.did_writer_know_earlier_entry(join.stamp, older.stamp)
+                if self.did_writer_know_earlier_entry(join.logical_time, older.logical_time)
             )
-            aged.append((max((join.stamp.at, *known)), join))
+            aged.append((max((join.logical_time.at, *known)), join))
         order = sorted((join for join in joins if join.restored), reverse=True)
         order += (join for _, join in sorted(aged) if not join.restored)
         return tuple(join.member_id for join in order)
@@ -233,7 +233,7 @@ class MergeEntrySet:
         This is inferred from the journal positions at which primaries were promoted.
         """
         return was_in_journal_when_written(
-            younger, older, [entry.stamp for entry in self.promotions]
+            younger, older, [entry.logical_time for entry in self.promotions]
         )
 
     def host(self, member_id: str) -> str:
@@ -278,7 +278,7 @@ class MergeEntrySet:
             self.joins_by_member[member_id]
             for member_id in self._member_ids_by_key_hash.get(use.key_hash, ())
             if member_id in self.joins_by_member
-            and self.joins_by_member[member_id].stamp > use.stamp
+            and self.joins_by_member[member_id].logical_time > use.logical_time
         )
         first = min(joined, default=None)
         return "" if first is None else first.member_id
@@ -288,13 +288,14 @@ class MergeEntrySet:
         """All writes by register and timestamp. The newest write is the register's value."""
         by_register: dict[str, dict[LogicalTimestamp, LastWriterWinsWrite]] = {}
         for entry in sorted(
-            self._entries_of_kind(LastWriterWinsWrite), key=lambda entry: (entry.stamp, entry.value)
+            self._entries_of_kind(LastWriterWinsWrite),
+            key=lambda entry: (entry.logical_time, entry.value),
         ):
             writes = by_register.setdefault(entry.register, {})
-            known = writes.get(entry.stamp, entry)
+            known = writes.get(entry.logical_time, entry)
             supersedes = known.supersedes | entry.supersedes
-            writes[entry.stamp] = LastWriterWinsWrite(
-                entry.stamp, entry.register, entry.value, supersedes
+            writes[entry.logical_time] = LastWriterWinsWrite(
+                entry.logical_time, entry.register, entry.value, supersedes
             )
         return by_register
 
@@ -332,7 +333,7 @@ class MergeEntrySet:
             if (
                 write := self.writes_by_register.get(
                     make_member_role_register_key(join.member_id), {}
-                ).get(join.stamp)
+                ).get(join.logical_time)
             )
             and write.value == "primary"
         ]
@@ -383,4 +384,4 @@ def _get_earliest_entry_per_member(entries: Iterable[M]) -> dict[str, M]:
 
 
 def _age(entry: Entry) -> str:
-    return entry.stamp.wall_clock_sort_key
+    return entry.logical_time.wall_clock_sort_key

@@ -9,8 +9,8 @@ from typing import TypeVar
 
 from broker.common.errors import MalformedMessageError, MeshError, OversizedMessageError
 from broker.wire.base import Body
+from broker.wire.cluster.replication import PAGE_BYTES_MAX, JournalPage, UnreplicatedEntryBatch
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
-from broker.wire.replication import PAGE_BYTES_MAX, JournalPage, UnreplicatedEntryBatch
 
 UNPACKED_BYTES_MAX = 2 * PAGE_BYTES_MAX
 """Allows for framing, and for a single row that exceeds `PAGE_BYTES_MAX`."""

@@ -8,9 +8,9 @@ import msgspec
 
 from broker.common.units import BACKDATE_S, UnixSeconds, compute_due_time
 from broker.server.rules.policy import renewal_schedule
-from broker.wire.facts import ROLLBACK_MIN_VALIDITY_S
 from broker.wire.ids import DeliveryState, ServedState
-from broker.wire.ssh_trust import SSHHostReport
+from broker.wire.journal.facts import ROLLBACK_MIN_VALIDITY_S
+from broker.wire.people.ssh_trust import SSHHostReport
 
 
 class LocalCertificateState(msgspec.Struct, frozen=True):

@@ -13,11 +13,11 @@ from itertools import chain, islice, repeat
 import msgspec
 from msgspec.structs import replace
 
+from broker.wire.authority.policy import GRACE_S_MAX
 from broker.wire.base import Body
-from broker.wire.policy import GRACE_S_MAX
-from broker.wire.revocation_reports import RevocationProof
-from broker.wire.roster import TrustBundleContents
-from broker.wire.signed_statements import JournalHeadPosition
+from broker.wire.cluster.signed_statements import JournalHeadPosition
+from broker.wire.hosts.roster import TrustBundleContents
+from broker.wire.revocation.reports import RevocationProof
 
 Revocations = Mapping[str, int]
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from broker.common.errors import LeaseLostError
 from broker.common.units import Millis
-from broker.wire.work import WorkItem
+from broker.wire.processes.work import WorkItem
 
 BOOT_SHIFT = 40
 """Low bits of a lease ID, enough for a trillion leases per broker run."""

@@ -16,8 +16,12 @@ import msgspec
 
 from broker.common.units import Millis
 from broker.wire.ids import Service
-from broker.wire.liveness import SILENCE_MS_MAX, RegisterWorker, WorkerHeartbeat
-from broker.wire.watchdog import OverdueProcess, PendingProcessRestart, SupervisedProcessEntry
+from broker.wire.processes.liveness import SILENCE_MS_MAX, RegisterWorker, WorkerHeartbeat
+from broker.wire.processes.watchdog import (
+    OverdueProcess,
+    PendingProcessRestart,
+    SupervisedProcessEntry,
+)
 
 DEAD_KEPT_MS = 120_000
 LEFT_KEPT_MAX = 64

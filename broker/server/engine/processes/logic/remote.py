@@ -17,7 +17,7 @@ from broker.common.errors import BusyError, ForbiddenError, MalformedMessageErro
 from broker.server.engine.core.logic.remote_grant import RemoteWorkerGrant
 from broker.wire.base import Request
 from broker.wire.ids import Service
-from broker.wire.liveness import RegisterWorker
+from broker.wire.processes.liveness import RegisterWorker
 from broker.wire.reasons import Reason
 
 WORKERS_PER_GRANT_MAX = 64

@@ -4,7 +4,7 @@ import msgspec
 
 from broker.common.text import replace_unprintable, truncate
 from broker.common.units import UnixSeconds
-from broker.wire.notifications import NoticeEvent
+from broker.wire.monitoring.notifications import NoticeEvent
 
 DETAIL_LENGTH_MAX = 500
 PROBLEM_PREFIX = "problem:"

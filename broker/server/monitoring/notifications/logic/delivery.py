@@ -20,8 +20,8 @@ from broker.server.monitoring.notifications.logic.alerts import (
     sanitize_line,
 )
 from broker.server.monitoring.notifications.logic.messages import EXPIRES, TEXTS, get_alert_text
-from broker.wire.notifications import NoticeEvent, Notification, NotificationOutboxEntry
-from broker.wire.problems import HealthProblem
+from broker.wire.monitoring.notifications import NoticeEvent, Notification, NotificationOutboxEntry
+from broker.wire.monitoring.problems import HealthProblem
 
 OUTBOX_ENTRIES_MAX = 256
 """Limit on outbox entries. Pending entries take priority over sent and dropped ones."""

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from broker.server.monitoring.health.finding import DEVICE_PREFIX, SERVICE_PREFIX, SOURCE_STEP
 from broker.server.monitoring.notifications.logic import alerts
-from broker.wire.notifications import NoticeEvent, Severity
+from broker.wire.monitoring.notifications import NoticeEvent, Severity
 
 
 class AlertText(msgspec.Struct, frozen=True, kw_only=True):

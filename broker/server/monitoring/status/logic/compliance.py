@@ -14,10 +14,10 @@ import msgspec
 from broker.common.display.formatting import format_count
 from broker.common.text import TEXT_LENGTH_MAX, abbreviate_list
 from broker.common.units import DAY_S, UnixSeconds
-from broker.wire.audit import ComplianceRuleResult
+from broker.wire.authority.policy import Policy
+from broker.wire.authority.profiles import PROFILES
+from broker.wire.cluster.audit import ComplianceRuleResult
 from broker.wire.node import OutageToleranceView
-from broker.wire.policy import Policy
-from broker.wire.profiles import PROFILES
 
 BACKUP_AGE_S_MAX = 2 * DAY_S
 _format_hosts = partial(abbreviate_list, limit=5)

@@ -11,14 +11,14 @@ import msgspec
 
 from broker.common.runtime.metrics import MetricsRecorder
 from broker.common.units import Millis
-from broker.wire import facts
-from broker.wire.approval import SERVICE_METHOD
 from broker.wire.base import ErrorReply, Request
-from broker.wire.enrollment import JoinMeshRequest
+from broker.wire.hosts.approval import SERVICE_METHOD
+from broker.wire.hosts.enrollment import JoinMeshRequest
 from broker.wire.ids import Role
-from broker.wire.liveness import WorkerHeartbeat
+from broker.wire.journal import facts
 from broker.wire.messages import AnyReply
-from broker.wire.metrics import Metric
+from broker.wire.monitoring.metrics import Metric
+from broker.wire.processes.liveness import WorkerHeartbeat
 
 COUNT_TTL_MS = 5_000
 """How long a completed count is reused."""

@@ -30,9 +30,9 @@ from broker.server.ledger.ledger import Ledger
 from broker.server.rules.failover_election.inputs import PersistedElectionState
 from broker.server.rules.failover_election.phases import Phase
 from broker.server.rules.pki.recovery_kit import parse_recovery_secret
-from broker.wire.backup import BackupListEntry, BackupListView
+from broker.wire.cluster.backup import BackupListEntry, BackupListView
 from broker.wire.codec import encode_untagged_struct
-from broker.wire.enrollment import CACertificatesAndCRLsReply
+from broker.wire.hosts.enrollment import CACertificatesAndCRLsReply
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.cli.fake_console import FakeConsole
 from tests.support.mesh.backup_helpers import run_backups_in_process, take_backup

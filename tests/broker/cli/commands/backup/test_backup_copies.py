@@ -9,7 +9,7 @@ from msgspec.structs import astuple, replace
 from broker.cli.commands.backup import diff as backup_diff
 from broker.common.display import backup_copies, survival
 from broker.common.runtime.exit_codes import Exit
-from broker.wire.backup_copies import BackupCopies, BackupCopiesView, CopyHolder, HeldCopy
+from broker.wire.cluster.backup_copies import BackupCopies, BackupCopiesView, CopyHolder, HeldCopy
 from tests.support.cli import sample_views
 from tests.support.cli.fake_console import running_fake_console
 from tests.support.cli.real_console import running_console

@@ -6,18 +6,18 @@ from msgspec.structs import replace
 from broker.common.clock import wall_clock_s
 from broker.common.runtime.exit_codes import Exit
 from broker.wire.base import Ack
-from broker.wire.deployments import DeploymentReport
-from broker.wire.failover import (
+from broker.wire.certificates.deployments import DeploymentReport
+from broker.wire.certificates.guests import AuthorizeServiceCertificate, GuestView
+from broker.wire.cluster.failover import (
     CloseMergeConflictReview,
     ListMergeConflictReviews,
     MergeConflictListView,
 )
-from broker.wire.guests import AuthorizeServiceCertificate, GuestView
+from broker.wire.hosts.renewal import ReportOwnCertificate
+from broker.wire.hosts.replacement import ServiceSetup
 from broker.wire.ids import Service
+from broker.wire.monitoring.problems import ProblemCode
 from broker.wire.node import GetStatus, StatusView
-from broker.wire.problems import ProblemCode
-from broker.wire.renewal import ReportOwnCertificate
-from broker.wire.replacement import ServiceSetup
 from tests.support.mesh.backup_helpers import (
     restore_node_from_backup,
     run_until_restored_node_is_primary,

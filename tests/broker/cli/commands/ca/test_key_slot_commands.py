@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from broker.common.errors import BadPassphraseError, ConflictError
 from broker.common.runtime.exit_codes import Exit
-from broker.wire.authority import KeySlotView
-from broker.wire.key_slots import KeySlotChangeReply
+from broker.wire.authority.ca import KeySlotView
+from broker.wire.authority.key_slots import KeySlotChangeReply
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.cli.fake_console import FakeConsole
 from tests.support.cli.sample_views import NOW, authority, node

@@ -9,9 +9,9 @@ import pytest
 from broker.common.display.policy_text import format_policy_items, parse_policy_patch
 from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.paths import Paths
-from broker.wire.enrollment import EnrollmentView, JoinAnswer, TOTPRotationView
+from broker.wire.authority.policy import Policy, PolicyPatch, PolicyView, PolicyViolationEntry
+from broker.wire.hosts.enrollment import EnrollmentView, JoinAnswer, TOTPRotationView
 from broker.wire.ids import Service
-from broker.wire.policy import Policy, PolicyPatch, PolicyView, PolicyViolationEntry
 from tests.support.cli.cli_runner import Certmesh, get_suggested_command, run_cli_on_pseudo_terminal
 from tests.support.cli.fake_console import FakeConsole
 from tests.support.mesh import guest_helpers

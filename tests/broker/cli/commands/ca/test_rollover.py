@@ -8,10 +8,10 @@ import pytest
 from broker.common.clock import wall_clock_s
 from broker.common.runtime.exit_codes import Exit
 from broker.common.units import UnixSeconds
+from broker.wire.authority.rollover import RolloverPhase, RolloverView
 from broker.wire.base import Ack
+from broker.wire.hosts.renewal import ReportOwnCertificate
 from broker.wire.ids import Service
-from broker.wire.renewal import ReportOwnCertificate
-from broker.wire.rollover import RolloverPhase, RolloverView
 from tests.support.cli.cli_runner import Certmesh, CommandResult
 from tests.support.cli.fake_console import FakeConsole
 from tests.support.mesh.in_process_broker import PASSPHRASE

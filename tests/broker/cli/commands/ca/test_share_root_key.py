@@ -8,7 +8,7 @@ import pytest
 from broker.cli.context import CLIContext
 from broker.common.runtime.exit_codes import Exit
 from broker.server.rules.pki.recovery_kit import format_recovery_secret
-from broker.wire.failover import PromoteNode, PromotionAnswer
+from broker.wire.cluster.failover import PromoteNode, PromotionAnswer
 from broker.wire.ids import Service
 from tests.support.cli.real_console import running_console
 from tests.support.mesh.backup_helpers import take_backup

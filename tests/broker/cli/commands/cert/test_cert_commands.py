@@ -6,8 +6,8 @@ import pytest
 
 from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.paths import Paths
+from broker.wire.authority.policy import PolicyPatch, PolicyView, SetPolicy
 from broker.wire.ids import Service
-from broker.wire.policy import PolicyPatch, PolicyView, SetPolicy
 from tests.broker.cli.commands.mutual_tls import (
     serve_one_mutual_tls_connection,
     write_key_and_certificate,

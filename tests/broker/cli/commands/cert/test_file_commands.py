@@ -15,7 +15,7 @@ from broker.common.errors import ThrottledError
 from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.paths import Paths
 from broker.wire.base import Ack
-from broker.wire.enrollment import CACertificatesAndCRLsReply
+from broker.wire.hosts.enrollment import CACertificatesAndCRLsReply
 from tests.broker.cli.commands.mutual_tls import write_key_and_certificate
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.cli.fake_console import FakeConsole

@@ -11,8 +11,12 @@ from msgspec.structs import replace
 from broker.common.runtime.exit_codes import Exit
 from broker.server.rules.pki.csr import parse_csr
 from broker.wire.base import Ack
-from broker.wire.guests import GuestsView
-from broker.wire.inventory import CertificateListEntry, CertificateRevocation, CertificatesView
+from broker.wire.certificates.guests import GuestsView
+from broker.wire.certificates.inventory import (
+    CertificateListEntry,
+    CertificateRevocation,
+    CertificatesView,
+)
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.cli.fake_console import FakeConsole
 from tests.support.cli.guests import BEGAN, ENDS, PHONE, PRINTER, PRINTER_VIEW

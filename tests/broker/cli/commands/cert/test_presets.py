@@ -14,7 +14,7 @@ from broker.cli.commands.cert.services import output, presets, setup_script
 from broker.cli.context import CLIContext
 from broker.common.deploy.service import ServiceDescription
 from broker.common.host import distro, listeners
-from broker.wire.deployments import DeploymentReport
+from broker.wire.certificates.deployments import DeploymentReport
 from tests.support.services.stand_in_systemd import StandInSystemd
 
 INCLUDES = {

@@ -13,7 +13,7 @@ from broker.cli.context import CLIContext
 from broker.common.deploy.service import ServiceDescription
 from broker.common.host import tls_probe
 from broker.common.settings.probe_target import parse_tls_probe_target
-from broker.wire.deployments import DeploymentReport
+from broker.wire.certificates.deployments import DeploymentReport
 from tests.support.workers.service_cert_harness import ServiceCertHarness
 
 DOCS = "docs.home.internal"

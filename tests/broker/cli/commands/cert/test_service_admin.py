@@ -5,10 +5,10 @@ import pytest
 from broker.cli.api.client import APIClient
 from broker.common.errors import ApprovalPendingError, NotFoundError
 from broker.common.runtime.exit_codes import Exit
-from broker.wire.deployments import DeploymentReport
-from broker.wire.guests import IssueServiceCertificate
+from broker.wire.certificates.deployments import DeploymentReport
+from broker.wire.certificates.guests import IssueServiceCertificate
+from broker.wire.hosts.renewal import RenewalAnswer
 from broker.wire.ids import Service
-from broker.wire.renewal import RenewalAnswer
 from tests.support.mesh.guest_helpers import is_on_crl
 from tests.support.mesh.in_process_broker import make_csr
 

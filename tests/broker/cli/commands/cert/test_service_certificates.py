@@ -23,8 +23,8 @@ from broker.common.errors import NotPrimaryError
 from broker.common.host.service_files import SERVICES_DIR
 from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.paths import Paths
+from broker.wire.certificates.deployments import DeploymentReport
 from broker.wire.console_api import CertificateView
-from broker.wire.deployments import DeploymentReport
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.cli.fake_console import FakeConsole, running_fake_console
 from tests.support.small_mesh import build_console_responses

@@ -14,8 +14,8 @@ from broker.common.deploy.sites import read_sites
 from broker.common.errors import ApprovalDeniedError, ApprovalPendingError, NameNotAllowedError
 from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.paths import Paths
-from broker.wire.deployments import Deployment
-from broker.wire.guests import ServiceReleased
+from broker.wire.certificates.deployments import Deployment
+from broker.wire.certificates.guests import ServiceReleased
 from tests.support.polling import eventually
 from tests.support.ports import reserve_ports
 from tests.support.workers.fake_sites import FakeSites

@@ -15,8 +15,8 @@ from broker.common.display.dns_records import Record, build_snippets, format_sni
 from broker.common.errors import NotPrimaryError
 from broker.common.host import resolver, service_files
 from broker.common.runtime.exit_codes import Exit
+from broker.wire.certificates.guests import GuestCertificate
 from broker.wire.console_api import DashboardLoginLink
-from broker.wire.guests import GuestCertificate
 from tests.support.workers.service_cert_harness import ServiceCertHarness
 
 WIKI, HOST, OTHER = "wiki.home.internal", "192.0.2.11", "192.0.2.12"

@@ -33,7 +33,7 @@ from broker.common.deploy.messages import Destination
 from broker.common.deploy.sites import SITES_FILE, Site
 from broker.common.errors import NotFoundError
 from broker.common.runtime.exit_codes import Exit
-from broker.wire.guests import ServiceReleased
+from broker.wire.certificates.guests import ServiceReleased
 from tests.support.workers.service_cert_harness import ServiceCertHarness
 
 WIKI, DOCS = "wiki.home.internal", "docs.home.internal"

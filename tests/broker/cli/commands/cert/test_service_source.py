@@ -19,8 +19,8 @@ from broker.common.deploy.containers import Container, State
 from broker.common.deploy.service import ServiceDescription
 from broker.common.errors import MalformedMessageError
 from broker.common.runtime.exit_codes import Exit
-from broker.wire.deployments import DeploymentReport, SourceReport
-from broker.wire.fact_levels import OWNERS_LEVEL
+from broker.wire.certificates.deployments import DeploymentReport, SourceReport
+from broker.wire.journal.fact_levels import OWNERS_LEVEL
 from broker.wire.json_files import decode_json
 from tests.support.pki.public_ca import NAME, PublicCA
 from tests.support.workers.service_cert_harness import ServiceCertHarness

@@ -282,7 +282,7 @@ def test_commands_name_a_hung_source(add, live, home, certmesh, impatient, is_ki
 def test_node_backs_off_from_a_hung_source(
     add, ca, live, home, certmesh, worker, impatient, monkeypatch
 ):
-    monkeypatch.setattr(pickup.Pickup, "get_pause_ms_max", lambda _: 0)
+    monkeypatch.setattr(pickup.SourceSupplier, "get_pause_ms_max", lambda _: 0)
     add("--from", live)
     renewed = ca.issue()
     renewed.save(home / "le")

@@ -17,7 +17,7 @@ from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.paths import Paths
 from broker.common.runtime.secret_file import read_secret_file
 from broker.common.settings.loading import load_settings
-from broker.wire.ssh_trust import SSHAnchors
+from broker.wire.people.ssh_trust import SSHAnchors
 from tests.broker.cli.fake_supervisord import run_fake_supervisord
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.cli.fake_console import FakeConsole

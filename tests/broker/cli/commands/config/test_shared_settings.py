@@ -8,7 +8,7 @@ from broker.common.runtime.exit_codes import Exit
 from broker.common.settings.loading import load_layers
 from broker.server.engine.core.batch import StandbyTooOldError
 from broker.wire.ids import Service
-from broker.wire.sharing import GetSharedFiles, SharedFiles
+from broker.wire.monitoring.sharing import GetSharedFiles, SharedFiles
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.mesh.in_process_broker import InProcessBroker
 from tests.support.mesh.in_process_mesh import InProcessMesh

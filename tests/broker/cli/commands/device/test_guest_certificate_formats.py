@@ -28,7 +28,7 @@ from broker.common.certfiles.certificate_formats import (
 from broker.common.errors import ConflictError
 from broker.common.units import UnixSeconds
 from broker.server.rules.pki.csr import parse_csr
-from broker.wire.enrollment import IssuedCertificateChain
+from broker.wire.hosts.enrollment import IssuedCertificateChain
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.pki.factories import authority, get_shared_ca_issuer, make_leaf_profile
 

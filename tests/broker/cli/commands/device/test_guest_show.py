@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from broker.wire.guests import ChangeGuestProbes, GuestACMEClient, GuestView
+from broker.wire.certificates.guests import ChangeGuestProbes, GuestACMEClient, GuestView
 from broker.wire.ids import Service
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.cli.fake_console import FakeConsole

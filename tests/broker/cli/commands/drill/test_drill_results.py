@@ -2,7 +2,7 @@
 
 import pytest
 
-from broker.wire.failover import ListStandbys, StandbyListView
+from broker.wire.cluster.failover import ListStandbys, StandbyListView
 from broker.wire.ids import Service
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.mesh.in_process_broker import InProcessBroker

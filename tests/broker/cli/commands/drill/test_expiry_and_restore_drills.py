@@ -9,8 +9,8 @@ from broker.common.clock import wall_clock_s
 from broker.common.runtime.exit_codes import Exit
 from broker.common.units import UnixSeconds
 from broker.server.engine.node.membership import read_membership, write_membership
-from broker.wire.facts_enrollment import PolicyChanged
-from broker.wire.roster import MembersView
+from broker.wire.hosts.roster import MembersView
+from broker.wire.journal.records.enrollment import PolicyChanged
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.cli.fake_console import running_fake_console
 from tests.support.cli.sample_views import member

@@ -8,10 +8,10 @@ from broker.common.duration import Duration
 from broker.common.settings.sections import FailoverSettings
 from broker.common.units import UnixSeconds
 from broker.server.monitoring.status.takeover import predict_succession
+from broker.wire.cluster.failover import StandbyListEntry, StandbyListView
 from broker.wire.console_api import DrillCheckResult, DrillReport
-from broker.wire.failover import StandbyListEntry, StandbyListView
+from broker.wire.monitoring.problems import HealthProblem, ProblemCode
 from broker.wire.node import Succession, TakeoverMode, TakeoverOutlook
-from broker.wire.problems import HealthProblem, ProblemCode
 from tests.support.cli.sample_views import (
     DAY_S,
     NOW,

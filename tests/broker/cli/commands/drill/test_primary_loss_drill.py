@@ -18,8 +18,8 @@ from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.paths import Paths
 from broker.common.units import UnixSeconds
 from broker.wire.console_api import DrillCheckResult
+from broker.wire.monitoring.problems import HealthProblem, ProblemCode
 from broker.wire.node import TakeoverOutlook
-from broker.wire.problems import HealthProblem, ProblemCode
 from tests.support.cli.cli_runner import COMMAND, Certmesh
 from tests.support.cli.fake_console import FakeConsole, running_fake_console
 from tests.support.cli.sample_views import (

@@ -7,7 +7,7 @@ import pytest
 
 from broker.common.runtime.exit_codes import Exit
 from broker.common.units import UnixSeconds
-from broker.wire.roster import MemberCertificateEntry, MembersView, MemberView
+from broker.wire.hosts.roster import MemberCertificateEntry, MembersView, MemberView
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.cli.fake_console import FakeConsole
 from tests.support.cli.sample_views import DAY_S, NOW, member

@@ -10,11 +10,11 @@ from broker.common.clock import wall_clock_s
 from broker.common.deploy.service import ServiceDescription
 from broker.common.runtime.exit_codes import Exit
 from broker.wire.base import Ack
-from broker.wire.deployments import DeploymentReport
+from broker.wire.certificates.deployments import DeploymentReport
+from broker.wire.hosts.renewal import ReportOwnCertificate
+from broker.wire.hosts.replacement import ServiceSetup
 from broker.wire.ids import Service
-from broker.wire.renewal import ReportOwnCertificate
-from broker.wire.replacement import ServiceSetup
-from broker.wire.ssh_trust import AllowedRole, SSHHostReport
+from broker.wire.people.ssh_trust import AllowedRole, SSHHostReport
 from tests.support.cli.real_console import running_console
 from tests.support.mesh.failover_helpers import stop_primary_and_await_failover
 

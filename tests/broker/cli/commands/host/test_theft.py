@@ -7,8 +7,8 @@ import re
 import pytest
 
 from broker.server.engine.peers import standby_levels
-from broker.wire import fact_levels, facts
 from broker.wire.ids import Service
+from broker.wire.journal import fact_levels, facts
 from broker.wire.node import GetStatus, StatusView
 from tests.support.cli.real_console import running_console
 from tests.support.mesh import backup_helpers, rollover_steps, ssh_helpers, totp

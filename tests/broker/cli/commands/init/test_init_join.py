@@ -20,7 +20,7 @@ from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
 from broker.common.text import ENCODING_HINT
-from broker.wire.invite import encode_invite
+from broker.wire.hosts.invite import encode_invite
 from broker.wire.mesh_api import InviteTicket
 from tests.broker.cli.commands.mutual_tls import write_key_and_certificate
 from tests.broker.cli.node.init_options import FAST_KDF, LOCAL

@@ -9,7 +9,7 @@ from click.testing import CliRunner
 
 from broker.cli.root_command import root
 from broker.server.rules.pki.recovery_kit import parse_recovery_secret
-from broker.wire.profiles import PROFILES
+from broker.wire.authority.profiles import PROFILES
 from tests.broker.cli.node.init_options import LOCAL
 
 

@@ -17,8 +17,8 @@ from broker.common.runtime.paths import resolve_node_paths
 from broker.common.settings.loading import load_settings
 from broker.common.settings.sections import Settings
 from broker.server.ledger.ledger import Ledger
-from broker.wire.policy import Policy
-from broker.wire.profiles import PROFILE_ALIASES, PROFILES
+from broker.wire.authority.policy import Policy
+from broker.wire.authority.profiles import PROFILE_ALIASES, PROFILES
 from tests.support.cli.cli_runner import Certmesh, run_cli_on_pseudo_terminal
 
 REPOSITORY = Path(__file__).parents[5]

@@ -7,10 +7,10 @@ from broker.common.errors import NotFoundError
 from broker.common.runtime.exit_codes import Exit
 from broker.server.engine.peers import gaps
 from broker.server.holders.roster import sessions
-from broker.wire.access import AccessKind, OwnerChange, SetOwner
-from broker.wire.end_access import EndAccess, EndAccessAnswer
-from broker.wire.enforcement import GetRevocationReport, RevocationReport
 from broker.wire.ids import Service
+from broker.wire.people.access import AccessKind, OwnerChange, SetOwner
+from broker.wire.people.end_access import EndAccess, EndAccessAnswer
+from broker.wire.revocation.enforcement import GetRevocationReport, RevocationReport
 from tests.support.mesh.ssh_helpers import make_ssh_public_key, sign_user
 from tests.support.revocation.clients import issue
 

@@ -7,9 +7,9 @@ import pytest
 
 from broker.cli.commands import acme
 from broker.common.runtime.exit_codes import Exit
-from broker.wire import operator_names
+from broker.wire.authority.policy import PolicyPatch, PolicyView, SetPolicy
 from broker.wire.ids import Service
-from broker.wire.policy import PolicyPatch, PolicyView, SetPolicy
+from broker.wire.people import operator_names
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.login.helpers import ALICE, enable, list_people, sign_in, sign_in_for_tls
 from tests.support.login.servers import FakeProvider, serve_fake_provider

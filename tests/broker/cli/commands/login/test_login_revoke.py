@@ -11,10 +11,10 @@ from broker.common.runtime.exit_codes import Exit
 from broker.server.engine.node.state import NodeState
 from broker.server.engine.peers import gaps
 from broker.server.holders.ssh import revocation
-from broker.server.ledger.ssh import SSHQueries
-from broker.wire import lost_holders
-from broker.wire.end_access import EndAccess
+from broker.server.ledger.features.ssh import SSHQueries
+from broker.wire.people.end_access import EndAccess
 from broker.wire.reasons import Reason
+from broker.wire.revocation import lost_holders
 from tests.support.login import helpers as login
 from tests.support.mesh.ssh_helpers import make_ssh_public_key, sign_user
 from tests.support.revocation.clients import issue

@@ -9,15 +9,21 @@ from msgspec.structs import replace
 from broker.common.display import hints
 from broker.common.units import UnixSeconds
 from broker.server.holders.ssh.hosts import NEW_KEYS_HINT
-from broker.wire.ssh import (
+from broker.wire.people.ssh import (
     SSHCARevocationAnswer,
     SSHCertificateEntry,
     SSHCertificatesView,
     SSHRevocationAnswer,
     SSHTrustView,
 )
-from broker.wire.ssh_formats import encode_krl, format_ssh_ca_public_key
-from broker.wire.ssh_trust import SSHAnchors, SSHAuthority, SSHHostReport, SSHRevocations, SSHTrust
+from broker.wire.people.ssh_formats import encode_krl, format_ssh_ca_public_key
+from broker.wire.people.ssh_trust import (
+    SSHAnchors,
+    SSHAuthority,
+    SSHHostReport,
+    SSHRevocations,
+    SSHTrust,
+)
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.cli.fake_console import FakeConsole
 from tests.support.mesh.ssh_helpers import make_ssh_public_key

@@ -8,8 +8,8 @@ import pytest
 
 from broker.cli.ssh import install, plan, revoked_keys, server
 from broker.common.host import openssh
-from broker.wire.ssh_formats import encode_krl
-from broker.wire.ssh_trust import SSHRevocations, SSHTrust
+from broker.wire.people.ssh_formats import encode_krl
+from broker.wire.people.ssh_trust import SSHRevocations, SSHTrust
 
 REVOKED = SSHRevocations(("ab" * 32, "cd" * 32))
 KRL = encode_krl(SSHRevocations(REVOKED.keys, key_ids=("alice",)))

@@ -8,7 +8,7 @@ import pytest
 
 from broker.cli.ssh.install import wait_until_restarted
 from broker.cli.terminal import polling
-from broker.wire.failover import StepDown, StepDownAnswer
+from broker.wire.cluster.failover import StepDown, StepDownAnswer
 from broker.wire.ids import Service
 from broker.wire.node import GetNode, NodeView
 from tests.support.mesh.in_process_mesh import STEP_MS, InProcessMesh, install_fake_clock

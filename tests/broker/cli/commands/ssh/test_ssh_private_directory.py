@@ -8,7 +8,7 @@ import pytest
 from broker.cli.ssh import install, plan, search_acl
 from broker.common.errors import ConflictError, MeshError
 from broker.common.host import openssh, sshd, sshd_usage
-from broker.wire.ssh_trust import SSHAnchors
+from broker.wire.people.ssh_trust import SSHAnchors
 
 NODE_UID = 999
 

@@ -10,8 +10,8 @@ from broker.cli.doctor.runner import CHECKS
 from broker.cli.node.certificates import read_leaf_summary
 from broker.common.clock import wall_clock_s
 from broker.wire.console_api import CertificateView
+from broker.wire.monitoring.problems import HealthProblem, ProblemCode
 from broker.wire.node import TakeoverOutlook
-from broker.wire.problems import HealthProblem, ProblemCode
 from tests.broker.cli.stopped_node import create_stopped_node
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.cli.fake_console import FakeConsole, running_fake_console

@@ -12,8 +12,8 @@ from broker.common.display import vocabulary
 from broker.common.display.formatting import escape_for_terminal
 from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.paths import Paths
+from broker.wire.monitoring.problems import Problem
 from broker.wire.node import WorkersView, WorkerView
-from broker.wire.problems import Problem
 from tests.support.cli.cli_runner import COMMAND, Certmesh
 from tests.support.cli.fake_console import FakeConsole
 from tests.support.cli.sample_views import (

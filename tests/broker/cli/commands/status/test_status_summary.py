@@ -9,11 +9,11 @@ import pytest
 from broker.common.display import health, survival
 from broker.common.runtime.exit_codes import Exit
 from broker.wire.base import Reply
-from broker.wire.deployments import DeploymentReport, DeploymentsView
-from broker.wire.failover import StepDown
+from broker.wire.certificates.deployments import DeploymentReport, DeploymentsView
+from broker.wire.cluster.failover import StepDown
 from broker.wire.ids import Service
+from broker.wire.monitoring.problems import HealthProblem
 from broker.wire.node import GetStatus, StatusView, TakeoverOutlook
-from broker.wire.problems import HealthProblem
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.cli.fake_console import FakeConsole
 from tests.support.cli.sample_views import (

@@ -15,7 +15,7 @@ from broker.common.runtime.paths import Paths
 from broker.common.settings.loading import load_settings
 from broker.server.rules.pki.authority import compute_sha256_fingerprint, der_to_pem
 from broker.wire.ids import Service
-from broker.wire.revocation_checks import CheckState, GetCheckState
+from broker.wire.revocation.checks import CheckState, GetCheckState
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.cli.sample_views import membership
 from tests.support.mesh.in_process_broker import InProcessBroker

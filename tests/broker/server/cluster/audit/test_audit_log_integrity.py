@@ -9,7 +9,9 @@ import pytest
 from broker.common.clock import wall_clock_s
 from broker.common.errors import BadPassphraseError, BusyError, ConflictError, StorageError
 from broker.server.cluster.audit.trail import VERIFY_JOB
-from broker.wire.audit import (
+from broker.wire.authority.ca import CAInfoView, LockAuthority, UnlockAuthority
+from broker.wire.base import Request
+from broker.wire.cluster.audit import (
     AuditLogEntry,
     AuditVerificationResult,
     AuditView,
@@ -17,14 +19,12 @@ from broker.wire.audit import (
     ListAudit,
     VerifyAudit,
 )
-from broker.wire.authority import CAInfoView, LockAuthority, UnlockAuthority
-from broker.wire.base import Request
-from broker.wire.enrollment import EnrollmentView, SetTOTPEnrollmentOpen
-from broker.wire.facts import MemberJoined, MemberRevoked
-from broker.wire.hash_chain import row_hash, verify_audit_export
+from broker.wire.hosts.enrollment import EnrollmentView, SetTOTPEnrollmentOpen
+from broker.wire.hosts.roster import RevocationAnswer, RevokeMember
 from broker.wire.ids import Service
+from broker.wire.journal.facts import MemberJoined, MemberRevoked
+from broker.wire.journal.hash_chain import row_hash, verify_audit_export
 from broker.wire.node import NodeEndpoint
-from broker.wire.roster import RevocationAnswer, RevokeMember
 from tests.support.mesh.backup_helpers import collect_deferred_replies
 from tests.support.mesh.deferred_replies import wait_for_deferred_reply
 from tests.support.mesh.in_process_broker import PASSPHRASE, InProcessBroker

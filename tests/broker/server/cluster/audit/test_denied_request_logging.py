@@ -7,17 +7,17 @@ import pytest
 from broker.common.errors import ConflictError, MeshError, NotFoundError
 from broker.server.cluster.audit.denied_requests import ROUTINE_REQUESTS, is_audited_request_type
 from broker.server.handlers import HANDLERS
-from broker.wire.approval import ApprovalView, DecideApproval
 from broker.wire.base import Ack, Request
+from broker.wire.cluster.failover import StepDown, StepDownAnswer
+from broker.wire.cluster.replication import EncryptedCAKeyPackage, FetchCAKey
 from broker.wire.codec import decode_journal_record
-from broker.wire.enrollment import JoinMeshRequest, PollPendingJoinRequest, RevokeInvite
-from broker.wire.facts import ActionRefused, PeerCertificateRejected
-from broker.wire.failover import StepDown, StepDownAnswer
+from broker.wire.hosts.approval import ApprovalView, DecideApproval
+from broker.wire.hosts.enrollment import JoinMeshRequest, PollPendingJoinRequest, RevokeInvite
+from broker.wire.hosts.renewal import RenewalAnswer, RenewCallerCertificate, RenewExpiredCertificate
+from broker.wire.hosts.roster import RevocationAnswer, RevokeMember
 from broker.wire.ids import Service
-from broker.wire.remote_workers import RegisterRemoteWorkerKey
-from broker.wire.renewal import RenewalAnswer, RenewCallerCertificate, RenewExpiredCertificate
-from broker.wire.replication import EncryptedCAKeyPackage, FetchCAKey
-from broker.wire.roster import RevocationAnswer, RevokeMember
+from broker.wire.journal.facts import ActionRefused, PeerCertificateRejected
+from broker.wire.processes.remote_workers import RegisterRemoteWorkerKey
 from tests.support.mesh.failover_helpers import MakeMesh
 from tests.support.mesh.in_process_broker import InProcessBroker, make_csr
 from tests.support.mesh.in_process_mesh import InProcessMesh

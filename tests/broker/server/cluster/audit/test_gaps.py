@@ -6,11 +6,10 @@ from broker.common.clock import wall_clock_s
 from broker.server.cluster.failover import recovery_reviews
 from broker.server.cluster.replication import unreplicated_entries
 from broker.server.engine.peers import former_primaries, held_copies
-from broker.wire.backup_copies import HeldCopy
 from broker.wire.base import Ack, Reply
-from broker.wire.enforcement import AccessView, ListAccess
-from broker.wire.enrollment import EnrollmentView, SetTOTPEnrollmentOpen
-from broker.wire.failover import (
+from broker.wire.certificates.guests import RevokeGuest
+from broker.wire.cluster.backup_copies import HeldCopy
+from broker.wire.cluster.failover import (
     CloseMergeConflictReview,
     ListMergeConflictReviews,
     MergeConflictListView,
@@ -19,11 +18,12 @@ from broker.wire.failover import (
     StepDown,
     StepDownAnswer,
 )
-from broker.wire.guests import RevokeGuest
+from broker.wire.cluster.replication import MergeUnreplicatedEntries
+from broker.wire.hosts.enrollment import EnrollmentView, SetTOTPEnrollmentOpen
+from broker.wire.hosts.roster import GetHeartbeatPlan, HeartbeatPlan
 from broker.wire.ids import Service
 from broker.wire.node import GetStatus, StatusView
-from broker.wire.replication import MergeUnreplicatedEntries
-from broker.wire.roster import GetHeartbeatPlan, HeartbeatPlan
+from broker.wire.revocation.enforcement import AccessView, ListAccess
 from tests.support.mesh.backup_helpers import (
     restore_node_from_backup,
     run_until_restored_node_is_primary,

@@ -20,16 +20,16 @@ from broker.server.cluster.audit.retention import (
 )
 from broker.server.cluster.audit.trail import VERIFY_JOB
 from broker.server.engine.node.ledger_factory import audit_local_ledger, open_local_ledger
-from broker.server.ledger.trimming import ArchivedRange
+from broker.server.ledger.journal.trimming import ArchivedRange
 from broker.server.subcommands.archive import archive_rows_past_retention
 from broker.server.subcommands.destroy import destroy_mesh
 from broker.server.subcommands.migrate import migrate_ledger_to_other_backend
-from broker.wire.audit import AuditVerificationResult, AuditView, ListAudit, VerifyAudit
-from broker.wire.backup import AUDIT_EXPORT_FILE, DestroyParams
-from broker.wire.cross_sign_and_migrate import LedgerMigrationParams
-from broker.wire.facts import PeerCertificateRejected
+from broker.wire.authority.cross_sign_and_migrate import LedgerMigrationParams
+from broker.wire.cluster.audit import AuditVerificationResult, AuditView, ListAudit, VerifyAudit
+from broker.wire.cluster.backup import AUDIT_EXPORT_FILE, DestroyParams
+from broker.wire.cluster.signed_statements import JournalHeadPosition
 from broker.wire.ids import Service
-from broker.wire.signed_statements import JournalHeadPosition
+from broker.wire.journal.facts import PeerCertificateRejected
 from tests.support.ledger.trimming_helpers import (
     count_unarchived_rows,
     read_full_journal,

@@ -8,11 +8,21 @@ import pytest
 
 from broker.common.errors import MeshError, RevokedError
 from broker.wire.base import Ack
-from broker.wire.enrollment import IssuedCertificateChain, JoinAnswer
+from broker.wire.hosts.enrollment import IssuedCertificateChain, JoinAnswer
+from broker.wire.hosts.renewal import (
+    RenewalAnswer,
+    RenewCallerCertificate,
+    ReportInstalledCertificate,
+)
+from broker.wire.hosts.roster import (
+    HeartbeatAnswer,
+    RevocationAnswer,
+    RevokeMember,
+    WhoAmI,
+    WhoAmIAnswer,
+)
 from broker.wire.ids import ServedState, Service
 from broker.wire.node import GetStatus, MemberListEntry, NodeEndpoint, StatusView
-from broker.wire.renewal import RenewalAnswer, RenewCallerCertificate, ReportInstalledCertificate
-from broker.wire.roster import HeartbeatAnswer, RevocationAnswer, RevokeMember, WhoAmI, WhoAmIAnswer
 from tests.support.mesh.in_process_broker import make_csr, make_join_request, peer_from_certificate
 from tests.support.mesh.in_process_mesh import FakeClock, install_fake_clock
 from tests.support.mesh.renewal_harness import RenewalHarness, make_heartbeat_request

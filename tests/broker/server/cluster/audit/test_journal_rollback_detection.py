@@ -5,12 +5,12 @@ import pytest
 
 from broker.common.clock import wall_clock_s
 from broker.server.cluster.audit.journal_head_witness import get_newest_seen_journal_head
-from broker.wire.audit import AuditVerificationResult, VerifyAudit
-from broker.wire.enrollment import EnrollmentView, SetTOTPEnrollmentOpen
+from broker.wire.cluster.audit import AuditVerificationResult, VerifyAudit
+from broker.wire.cluster.signed_statements import JournalHeadPosition
+from broker.wire.hosts.enrollment import EnrollmentView, SetTOTPEnrollmentOpen
+from broker.wire.hosts.roster import HeartbeatAnswer
 from broker.wire.ids import Service
 from broker.wire.node import GetStatus, StatusView
-from broker.wire.roster import HeartbeatAnswer
-from broker.wire.signed_statements import JournalHeadPosition
 from tests.support.mesh.deferred_replies import wait_for_deferred_reply
 from tests.support.mesh.failover_helpers import MakeMesh, get_journal_event_names
 from tests.support.mesh.heartbeats import make_heartbeat_request

@@ -10,7 +10,7 @@ from broker.server.cluster.audit.head_check import (
     JournalHeadWitnessTracker,
     pick_newest_journal_head,
 )
-from broker.wire.signed_statements import JournalHeadPosition
+from broker.wire.cluster.signed_statements import JournalHeadPosition
 
 NOW = UnixSeconds(1_000_000)
 

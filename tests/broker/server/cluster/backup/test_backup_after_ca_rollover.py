@@ -17,7 +17,7 @@ from broker.server.cluster.backup.schedule import (
     start_backup_in_background,
 )
 from broker.server.rules.pki.backup_format import decode_header
-from broker.wire.backup import (
+from broker.wire.cluster.backup import (
     MID_ROLLOVER_PROBLEM,
     REPLACED_CA_PROBLEM,
     BackupListView,

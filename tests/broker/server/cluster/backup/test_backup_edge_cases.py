@@ -9,11 +9,11 @@ from cryptography import x509
 from broker.common.errors import RevokedError, StorageError
 from broker.server.subcommands import restore as restoring
 from broker.server.subcommands.destroy import destroy_mesh
-from broker.wire.backup import DestroyParams, TakeBackup
 from broker.wire.base import ErrorReply
-from broker.wire.enrollment import CACertificatesAndCRLsReply, GetCACertificatesAndCRLs
+from broker.wire.cluster.backup import DestroyParams, TakeBackup
+from broker.wire.hosts.enrollment import CACertificatesAndCRLsReply, GetCACertificatesAndCRLs
+from broker.wire.hosts.roster import RevocationAnswer, RevokeMember, WhoAmI, WhoAmIAnswer
 from broker.wire.ids import Service
-from broker.wire.roster import RevocationAnswer, RevokeMember, WhoAmI, WhoAmIAnswer
 from tests.support.mesh.backup_helpers import (
     RestoreTarget,
     restore_node_from_backup,

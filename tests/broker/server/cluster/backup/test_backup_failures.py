@@ -7,8 +7,8 @@ import pytest
 from broker.common.clock import wall_clock_s
 from broker.common.host import mounts
 from broker.server.cluster.backup import schedule
-from broker.wire.backup import TakeBackup
 from broker.wire.base import ErrorReply
+from broker.wire.cluster.backup import TakeBackup
 from broker.wire.ids import Service
 from broker.wire.node import GetStatus, StatusView
 from tests.support.mesh.backup_helpers import send_request_and_wait_for_reply, take_backup

@@ -34,9 +34,9 @@ from broker.server.rules.pki.backup_format import (
 from broker.server.rules.pki.recovery_kit import parse_recovery_secret
 from broker.server.subcommands import backup as backup_make
 from broker.server.subcommands.backup import make_backup
-from broker.wire.authority import CAInfoView, LockAuthority
-from broker.wire.backup import BackupListView, ListBackups, TakeBackup
+from broker.wire.authority.ca import CAInfoView, LockAuthority
 from broker.wire.base import ErrorReply
+from broker.wire.cluster.backup import BackupListView, ListBackups, TakeBackup
 from broker.wire.codec import encode_untagged_struct
 from broker.wire.ids import Service
 from broker.wire.node import GetStatus, StatusView

@@ -7,7 +7,7 @@ import pytest
 from broker.common.units import DAY_S, HOUR_S
 from broker.server.cluster.backup import copy_budget
 from broker.server.cluster.backup.copy_budget import Urgency, WrittenCopy
-from broker.wire.facts import AnyFact
+from broker.wire.journal.facts import AnyFact
 
 MB = 1_000_000
 

@@ -16,20 +16,20 @@ from broker.server.cluster.backup.copy_budget import Urgency
 from broker.server.cluster.backup.file import WORKDIR_PREFIX
 from broker.server.engine.peers import entrusted_hosts
 from broker.server.subcommands.destroy import destroy_mesh
-from broker.wire.access import SetOwner
-from broker.wire.authority import LockAuthority, UnlockAuthority
-from broker.wire.backup import DestroyParams
-from broker.wire.backup_copies import CopyReport, GetBackupCopies, SetBackupCopies
+from broker.wire.authority.ca import LockAuthority, UnlockAuthority
+from broker.wire.authority.recovery_kit import SetRootKeyAccess
 from broker.wire.base import Ack
-from broker.wire.deployments import HostReport
-from broker.wire.fact_levels import ROOT_KEY_LEVEL
-from broker.wire.failover import ListMergeConflictReviews, PromoteNode, RemoveStandby
+from broker.wire.certificates.deployments import HostReport
+from broker.wire.cluster.backup import DestroyParams
+from broker.wire.cluster.backup_copies import CopyReport, GetBackupCopies, SetBackupCopies
+from broker.wire.cluster.failover import ListMergeConflictReviews, PromoteNode, RemoveStandby
+from broker.wire.hosts.renewal import RenewalAnswer, RenewCallerCertificate, ReportOwnCertificate
+from broker.wire.hosts.roster import GetMember, RecordHeartbeat, RevokeMember
 from broker.wire.ids import Service
-from broker.wire.problems import HealthProblem
-from broker.wire.recovery_kit import SetRootKeyAccess
-from broker.wire.renewal import RenewalAnswer, RenewCallerCertificate, ReportOwnCertificate
-from broker.wire.roster import GetMember, RecordHeartbeat, RevokeMember
-from broker.wire.ssh_trust import UNCHECKED, AllowedRole, SSHHostReport
+from broker.wire.journal.fact_levels import ROOT_KEY_LEVEL
+from broker.wire.monitoring.problems import HealthProblem
+from broker.wire.people.access import SetOwner
+from broker.wire.people.ssh_trust import UNCHECKED, AllowedRole, SSHHostReport
 from tests.support.mesh import backup_helpers, guest_helpers, rollover_steps
 from tests.support.mesh.failover_helpers import stop_primary_and_await_failover
 from tests.support.mesh.in_process_broker import PASSPHRASE, make_csr

@@ -11,18 +11,18 @@ from msgspec.structs import replace
 from broker.common.clock import boottime_ms
 from broker.server.cluster.backup import copy_store, file, fresh_copy, keeper, schedule
 from broker.server.rules.pki import backup_format
-from broker.wire import copy_transfer as wire
-from broker.wire.backup import BackupListView, ListBackups
-from broker.wire.backup_copies import (
+from broker.wire.base import ErrorReply
+from broker.wire.cluster import copy_transfer as wire
+from broker.wire.cluster.backup import BackupListView, ListBackups
+from broker.wire.cluster.backup_copies import (
     HELD_COPIES_MAX,
     BackupCopiesView,
     CopyOffer,
     CopyReport,
     SetBackupCopies,
 )
-from broker.wire.base import ErrorReply
+from broker.wire.hosts.roster import GetHeartbeatPlan, HeartbeatPlan
 from broker.wire.ids import Service
-from broker.wire.roster import GetHeartbeatPlan, HeartbeatPlan
 from tests.support.mesh.backup_helpers import (
     collect_deferred_replies,
     run_backups_in_process,

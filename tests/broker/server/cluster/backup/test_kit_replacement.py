@@ -17,12 +17,12 @@ from broker.server.engine.node.state import NodeState
 from broker.server.rules.pki import seal
 from broker.server.rules.pki.recovery_kit import format_recovery_secret, parse_recovery_secret
 from broker.server.subcommands.root_key import seal_root_key
-from broker.wire.authority import LockAuthority, UnlockAuthority
-from broker.wire.backup import ListBackups, TakeBackup
-from broker.wire.fact_levels import ROOT_KEY_LEVEL
-from broker.wire.recovery_kit import ReplaceKit, SetRootKeyAccess
-from broker.wire.rollover import StartRollover
-from broker.wire.root_key import SealRootKeyParams, ShareRootKey
+from broker.wire.authority.ca import LockAuthority, UnlockAuthority
+from broker.wire.authority.recovery_kit import ReplaceKit, SetRootKeyAccess
+from broker.wire.authority.rollover import StartRollover
+from broker.wire.authority.root_key import SealRootKeyParams, ShareRootKey
+from broker.wire.cluster.backup import ListBackups, TakeBackup
+from broker.wire.journal.fact_levels import ROOT_KEY_LEVEL
 from tests.support.mesh import backup_helpers, key_slot_helpers
 from tests.support.mesh.ca_lifetime_helpers import create_default_mesh, get_stored_ca
 from tests.support.mesh.failover_helpers import stop_primary_and_await_failover

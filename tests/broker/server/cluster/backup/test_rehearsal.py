@@ -8,12 +8,12 @@ from broker.common.errors import ConflictError, LedgerDamagedError
 from broker.common.rehearsal import FILE_NAME
 from broker.server.cluster.failover.post_restore import load_post_restore_state
 from broker.server.subcommands.destroy import destroy_mesh
-from broker.wire.backup import DestroyParams, GetRestorePollPlan, TakeBackup
 from broker.wire.base import Reply
-from broker.wire.failover import PromoteNode
+from broker.wire.cluster.backup import DestroyParams, GetRestorePollPlan, TakeBackup
+from broker.wire.cluster.failover import PromoteNode
+from broker.wire.hosts.roster import GetTrustBundle
 from broker.wire.ids import Service
 from broker.wire.node import GetStatus, StatusView
-from broker.wire.roster import GetTrustBundle
 from tests.support.mesh import rehearsal
 from tests.support.mesh.backup_helpers import RestoreTarget, take_backup
 from tests.support.mesh.in_process_mesh import install_fake_clock

@@ -10,8 +10,7 @@ from broker.server.engine.core.caller import Tick
 from broker.server.engine.peers import presence
 from broker.server.holders.revocation_publishing.certainty import find_doubt
 from broker.wire.base import Ack
-from broker.wire.events import RoleChanged
-from broker.wire.failover import (
+from broker.wire.cluster.failover import (
     ListStandbys,
     PromoteNode,
     PromotionAnswer,
@@ -19,7 +18,8 @@ from broker.wire.failover import (
     StepDown,
     StepDownAnswer,
 )
-from broker.wire.failover_probes import HelloAnswer, KeyHolderProbe, ReportProbeResults
+from broker.wire.cluster.failover_probes import HelloAnswer, KeyHolderProbe, ReportProbeResults
+from broker.wire.events import RoleChanged
 from broker.wire.ids import Service
 from broker.wire.node import GetStatus, StatusView
 from broker.wire.reasons import Reason

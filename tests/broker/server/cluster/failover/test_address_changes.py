@@ -9,14 +9,14 @@ from broker.common.clock import boottime_ms, wall_clock_s
 from broker.server.cluster.failover import address_search
 from broker.server.holders.renewal_scheduling import local_retry
 from broker.server.rules.pki.authority import der_to_pem
-from broker.wire.failover_probes import (
+from broker.wire.cluster.failover_probes import (
     DiscoveredMDNSService,
 )
-from broker.wire.ids import Service
-from broker.wire.roster import (
+from broker.wire.hosts.roster import (
     GetHeartbeatPlan,
     HeartbeatPlan,
 )
+from broker.wire.ids import Service
 from tests.support.mesh.addressed_mesh import AddressedMesh
 from tests.support.mesh.failover_helpers import get_ca_certificates_and_crls
 from tests.support.mesh.guest_helpers import sign

@@ -9,30 +9,18 @@ import pytest
 from broker.common.clock import boottime_ms, wall_clock_s
 from broker.common.errors import NotAMemberError, NotPrimaryError, RevokedError, StorageError
 from broker.server.rules.pki.seal import unlock_ca_keys_with_passphrase
-from broker.wire.authority import CAInfoView, LockAuthority
+from broker.wire.authority.ca import CAInfoView, LockAuthority
 from broker.wire.base import Ack, Request
-from broker.wire.enrollment import (
-    CACertificatesAndCRLsReply,
-    CreateInvite,
-    GetCACertificatesAndCRLs,
-    InviteView,
-    JoinAnswer,
-)
-from broker.wire.events import BundleChanged
-from broker.wire.facts import EnrollmentClosed
-from broker.wire.failover import NominateStandby, RemoveStandby, StepDown, StepDownAnswer
-from broker.wire.failover_probes import (
+from broker.wire.cluster.failover import NominateStandby, RemoveStandby, StepDown, StepDownAnswer
+from broker.wire.cluster.failover_probes import (
     DiscoveredMDNSService,
     FailoverPlan,
     GetFailoverPlan,
     PeerProbeResult,
     ReportProbeResults,
 )
-from broker.wire.hostname import LABEL_LENGTH_MAX, truncate_name_with_hash_suffix
-from broker.wire.ids import Service
-from broker.wire.mdns_name import build_mdns_service_label, format_host_name_for_txt_record
-from broker.wire.renewal import RenewalAnswer, RenewCallerCertificate, StartRekey
-from broker.wire.replication import (
+from broker.wire.cluster.mdns_name import build_mdns_service_label, format_host_name_for_txt_record
+from broker.wire.cluster.replication import (
     EncryptedCAKeyPackage,
     FetchCAKey,
     GetRosterSyncPlan,
@@ -40,7 +28,17 @@ from broker.wire.replication import (
     ReportStandbyReady,
     RosterSyncPlan,
 )
-from broker.wire.roster import (
+from broker.wire.events import BundleChanged
+from broker.wire.hostname import LABEL_LENGTH_MAX, truncate_name_with_hash_suffix
+from broker.wire.hosts.enrollment import (
+    CACertificatesAndCRLsReply,
+    CreateInvite,
+    GetCACertificatesAndCRLs,
+    InviteView,
+    JoinAnswer,
+)
+from broker.wire.hosts.renewal import RenewalAnswer, RenewCallerCertificate, StartRekey
+from broker.wire.hosts.roster import (
     GetHeartbeatPlan,
     HeartbeatAnswer,
     HeartbeatPlan,
@@ -49,7 +47,9 @@ from broker.wire.roster import (
     RevocationAnswer,
     RevokeMember,
 )
-from broker.wire.work import (
+from broker.wire.ids import Service
+from broker.wire.journal.facts import EnrollmentClosed
+from broker.wire.processes.work import (
     ApprovalResult,
     CompleteWork,
     LeaseWork,

@@ -1,8 +1,8 @@
 """A key holder that has learned of its own revocation no longer acts as the CA."""
 
 from broker.wire.base import Reply
+from broker.wire.hosts.roster import RevokeMember
 from broker.wire.ids import Service
-from broker.wire.roster import RevokeMember
 from tests.support.mesh.failover_helpers import stop_primary_and_await_failover
 
 

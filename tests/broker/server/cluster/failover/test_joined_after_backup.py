@@ -10,12 +10,12 @@ from broker.server.authority.revocation.ssh_trust import get_keys_and_revocation
 from broker.server.periodic import FLUSH_INTERVAL_MS
 from broker.server.rules.pki.ssh_identities import make_host_key_id
 from broker.wire.base import Ack
-from broker.wire.enforcement import EnforcementView, GetEnforcement
-from broker.wire.failover import PromoteNode, PromotionAnswer, RemoveStandby
+from broker.wire.cluster.failover import PromoteNode, PromotionAnswer, RemoveStandby
+from broker.wire.hosts.roster import RevocationAnswer, RevokeMember, WhoAmI, WhoAmIAnswer
 from broker.wire.ids import Service
 from broker.wire.node import GetStatus, StatusView
-from broker.wire.revocation_checks import CheckingNodesView, ListCheckingNodes
-from broker.wire.roster import RevocationAnswer, RevokeMember, WhoAmI, WhoAmIAnswer
+from broker.wire.revocation.checks import CheckingNodesView, ListCheckingNodes
+from broker.wire.revocation.enforcement import EnforcementView, GetEnforcement
 from tests.support.mesh.backup_helpers import (
     restore_node_from_backup,
     run_until_restored_node_is_primary,

@@ -4,9 +4,9 @@ import pytest
 
 from broker.common.runtime import restart_note
 from broker.wire.base import Ack
-from broker.wire.failover import StepDown, StepDownAnswer
+from broker.wire.cluster.failover import StepDown, StepDownAnswer
 from broker.wire.ids import Service
-from broker.wire.watchdog import (
+from broker.wire.processes.watchdog import (
     OverdueProcessesView,
     ReportProcesses,
     RestartProcess,

@@ -10,12 +10,10 @@ import pytest
 
 from broker.common.clock import wall_clock_s
 from broker.common.errors import UnknownKindError
-from broker.server.ledger import journal, projection
-from broker.server.ledger.journal import RowMetadata
-from broker.wire.codec import decode_journal_record, encode_journal_record
-from broker.wire.facts import EnrollmentClosed
-from broker.wire.ids import Service
-from broker.wire.replication import (
+from broker.server.ledger.journal import chain as journal
+from broker.server.ledger.journal.chain import RowMetadata
+from broker.server.ledger.projections import projection
+from broker.wire.cluster.replication import (
     GetRosterSyncPlan,
     InstallJournalPage,
     JournalPageApplied,
@@ -23,6 +21,9 @@ from broker.wire.replication import (
     ReadJournal,
     RosterSyncPlan,
 )
+from broker.wire.codec import decode_journal_record, encode_journal_record
+from broker.wire.ids import Service
+from broker.wire.journal.facts import EnrollmentClosed
 from tests.support.mesh.in_process_mesh import InProcessMesh
 
 

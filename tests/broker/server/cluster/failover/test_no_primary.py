@@ -6,11 +6,11 @@ from broker.common.clock import boottime_ms
 from broker.common.errors import NotPrimaryError
 from broker.common.runtime import last_tick
 from broker.wire.base import Ack
-from broker.wire.enrollment import CreateInvite, InviteListView, InviteView, ListInvites
+from broker.wire.hosts.enrollment import CreateInvite, InviteListView, InviteView, ListInvites
+from broker.wire.hosts.renewal import ForceRenewal
 from broker.wire.ids import Service
 from broker.wire.node import GetNode, NodeView
-from broker.wire.renewal import ForceRenewal
-from broker.wire.work import (
+from broker.wire.processes.work import (
     CompleteWork,
     Lease,
     LeaseWork,

@@ -13,9 +13,9 @@ from broker.server.cluster.failover.restore_poll import (
     PostRestoreMemberPoll,
     PrimaryJournalPosition,
 )
+from broker.wire.cluster.signed_statements import JournalHeadPosition
+from broker.wire.hosts.roster import KeyHolder, TrustBundleContents
 from broker.wire.node import NodeEndpoint
-from broker.wire.roster import KeyHolder, TrustBundleContents
-from broker.wire.signed_statements import JournalHeadPosition
 
 
 def make_trust_bundle_contents(

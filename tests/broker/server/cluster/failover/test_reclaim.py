@@ -7,14 +7,14 @@ import pytest
 from broker.common import errors
 from broker.server.cluster.failover import reclaim
 from broker.server.rules.pki.recovery_kit import format_recovery_secret
-from broker.wire.authority import CAInfoView, LockAuthority
+from broker.wire.authority.ca import CAInfoView, LockAuthority
+from broker.wire.authority.rollover import RolloverView, StartRollover
+from broker.wire.certificates.guests import AuthorizeServiceCertificate, GuestView
+from broker.wire.cluster.failover import PromoteNode, PromotionAnswer
 from broker.wire.events import RosterSyncRequested
-from broker.wire.failover import PromoteNode, PromotionAnswer
-from broker.wire.guests import AuthorizeServiceCertificate, GuestView
+from broker.wire.hosts.roster import RevocationAnswer, RevokeMember
 from broker.wire.ids import Service
-from broker.wire.problems import ProblemCode
-from broker.wire.rollover import RolloverView, StartRollover
-from broker.wire.roster import RevocationAnswer, RevokeMember
+from broker.wire.monitoring.problems import ProblemCode
 from tests.support.mesh.backup_helpers import take_backup
 from tests.support.mesh.deferred_replies import wait_for_deferred_reply
 from tests.support.mesh.guest_helpers import get_guest, is_on_crl, revoke

@@ -5,18 +5,16 @@ import itertools
 import pytest
 
 from broker.common import errors
-from broker.wire.backup import OfferTrustBundle
 from broker.wire.base import Ack
-from broker.wire.failover_probes import (
+from broker.wire.cluster.backup import OfferTrustBundle
+from broker.wire.cluster.failover_probes import (
     FailoverPlan,
     GetFailoverPlan,
     PeerProbeResult,
     ReportProbeResults,
 )
-from broker.wire.ids import Service
-from broker.wire.problems import ProblemCode
-from broker.wire.renewal import RenewalAnswer, RenewCallerCertificate
-from broker.wire.roster import (
+from broker.wire.hosts.renewal import RenewalAnswer, RenewCallerCertificate
+from broker.wire.hosts.roster import (
     GetTrustBundle,
     RevocationAnswer,
     RevokeMember,
@@ -24,6 +22,8 @@ from broker.wire.roster import (
     WhoAmI,
     WhoAmIAnswer,
 )
+from broker.wire.ids import Service
+from broker.wire.monitoring.problems import ProblemCode
 from tests.support.mesh.backup_helpers import take_backup
 from tests.support.mesh.guest_helpers import get_guest
 from tests.support.mesh.in_process_broker import make_csr, peer_from_certificate

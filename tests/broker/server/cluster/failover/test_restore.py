@@ -30,31 +30,27 @@ from broker.server.rules.failover_election.phases import Phase
 from broker.server.rules.pki.backup_format import SignedHeader, decode_header, encode_trailer
 from broker.server.rules.pki.bundle import sign_bundle
 from broker.server.rules.pki.seal import decrypt_root_key, unlock_ca_keys_with_passphrase
-from broker.wire.authority import CAInfoView, LockAuthority
-from broker.wire.backup import (
+from broker.wire.authority.ca import CAInfoView, LockAuthority
+from broker.wire.base import Ack
+from broker.wire.certificates.guests import AuthorizeServiceCertificate, GuestView
+from broker.wire.cluster.backup import (
     GetRestorePollPlan,
     PostRestoreBundleQueryPlan,
     ReportInquiryAnswer,
     SubmitBundleFetchedAfterRestore,
 )
-from broker.wire.base import Ack
-from broker.wire.codec import decode_journal_record, encode_untagged_struct
-from broker.wire.enrollment import CreateInvite, InviteView
-from broker.wire.facts import BackupRestored, FailoverPromoted
-from broker.wire.failover import (
+from broker.wire.cluster.failover import (
     PromoteNode,
     PromotionAnswer,
     RemoveStandby,
     StepDown,
     StepDownAnswer,
 )
-from broker.wire.failover_probes import DiscoveredMDNSService, ReportProbeResults
-from broker.wire.guests import AuthorizeServiceCertificate, GuestView
-from broker.wire.ids import Service
-from broker.wire.node import GetNode, GetStatus, NodeView, StatusView
-from broker.wire.problems import Problem, ProblemCode
-from broker.wire.reasons import Reason
-from broker.wire.roster import (
+from broker.wire.cluster.failover_probes import DiscoveredMDNSService, ReportProbeResults
+from broker.wire.cluster.signed_statements import JournalHeadPosition, SignedStatementGossip
+from broker.wire.codec import decode_journal_record, encode_untagged_struct
+from broker.wire.hosts.enrollment import CreateInvite, InviteView
+from broker.wire.hosts.roster import (
     GetTrustBundle,
     InstallTrustBundle,
     RevocationAnswer,
@@ -64,7 +60,11 @@ from broker.wire.roster import (
     WhoAmI,
     WhoAmIAnswer,
 )
-from broker.wire.signed_statements import JournalHeadPosition, SignedStatementGossip
+from broker.wire.ids import Service
+from broker.wire.journal.facts import BackupRestored, FailoverPromoted
+from broker.wire.monitoring.problems import Problem, ProblemCode
+from broker.wire.node import GetNode, GetStatus, NodeView, StatusView
+from broker.wire.reasons import Reason
 from tests.support.errors import has_reason
 from tests.support.mesh.backup_helpers import (
     RestoreTarget,

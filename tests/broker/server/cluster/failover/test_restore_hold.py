@@ -6,12 +6,12 @@ from msgspec.structs import replace
 from broker.common import errors
 from broker.common.clock import boottime_ms
 from broker.server.cluster.failover.live_ca_search import LiveCASearch
-from broker.wire.authority import CAInfoView, LockAuthority
-from broker.wire.enrollment import GetPublicMeshInfo, PublicMeshInfoReply
-from broker.wire.failover import PromoteNode, PromotionAnswer
+from broker.wire.authority.ca import CAInfoView, LockAuthority
+from broker.wire.cluster.failover import PromoteNode, PromotionAnswer
+from broker.wire.hosts.enrollment import GetPublicMeshInfo, PublicMeshInfoReply
 from broker.wire.ids import Service
+from broker.wire.monitoring.problems import ProblemCode
 from broker.wire.node import GetNode, GetStatus, NodeView, StatusView
-from broker.wire.problems import ProblemCode
 from tests.support.mesh.backup_helpers import take_backup
 from tests.support.mesh.guest_helpers import is_on_crl, revoke
 from tests.support.mesh.notification_helpers import WEBHOOK, list_notifications

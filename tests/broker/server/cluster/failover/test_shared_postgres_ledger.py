@@ -13,14 +13,8 @@ from msgspec.structs import replace
 from broker.common.errors import NotPrimaryError, StorageError, UnavailableError
 from broker.server.authority.changes.rollover_readiness import list_standbys_without_next_ca_key
 from broker.server.ledger.backend import LOCAL
-from broker.wire.authority import CAInfoView, LockAuthority
-from broker.wire.enrollment import (
-    CACertificatesAndCRLsReply,
-    EnrollmentView,
-    GetCACertificatesAndCRLs,
-    SetTOTPEnrollmentOpen,
-)
-from broker.wire.failover import (
+from broker.wire.authority.ca import CAInfoView, LockAuthority
+from broker.wire.cluster.failover import (
     ListStandbys,
     PromoteNode,
     PromotionAnswer,
@@ -28,13 +22,14 @@ from broker.wire.failover import (
     StepDown,
     StepDownAnswer,
 )
-from broker.wire.ids import Service
-from broker.wire.metrics import Metric
-from broker.wire.node import GetNode, NodeView
-from broker.wire.ocsp import OCSPReply
-from broker.wire.replication import GetRosterSyncPlan, RosterSyncPlan
-from broker.wire.revocation_checks import CheckState, GetCheckState
-from broker.wire.roster import (
+from broker.wire.cluster.replication import GetRosterSyncPlan, RosterSyncPlan
+from broker.wire.hosts.enrollment import (
+    CACertificatesAndCRLsReply,
+    EnrollmentView,
+    GetCACertificatesAndCRLs,
+    SetTOTPEnrollmentOpen,
+)
+from broker.wire.hosts.roster import (
     GetHeartbeatPlan,
     GetTrustBundle,
     HeartbeatPlan,
@@ -42,6 +37,11 @@ from broker.wire.roster import (
     TrustBundleInstalled,
     TrustBundleReply,
 )
+from broker.wire.ids import Service
+from broker.wire.monitoring.metrics import Metric
+from broker.wire.node import GetNode, NodeView
+from broker.wire.revocation.checks import CheckState, GetCheckState
+from broker.wire.revocation.ocsp import OCSPReply
 from tests.support.mesh.guest_helpers import revoke
 from tests.support.mesh.in_process_mesh import (
     TIMERS,

@@ -8,7 +8,7 @@ import pytest
 from broker.common.clock import boottime_ms
 from broker.common.errors import ConflictError
 from broker.server.cluster.failover.reachability import find_unreachable_standbys
-from broker.wire.failover import (
+from broker.wire.cluster.failover import (
     ListStandbys,
     StandbyListEntry,
     StandbyListView,

@@ -15,12 +15,10 @@ from broker.common.errors import (
     WithheldError,
 )
 from broker.common.settings.advertised_addresses import filter_ip_literals
-from broker.wire.audit import AuditVerificationResult, VerifyAudit
-from broker.wire.authority import CAInfoView, LockAuthority
+from broker.wire.authority.ca import CAInfoView, LockAuthority
 from broker.wire.base import Ack, Reply
-from broker.wire.enforcement import EnforcementView, GetEnforcement
-from broker.wire.enrollment import CreateInvite, InviteView, JoinAnswer
-from broker.wire.failover import (
+from broker.wire.cluster.audit import AuditVerificationResult, VerifyAudit
+from broker.wire.cluster.failover import (
     CloseMergeConflictReview,
     ListStandbys,
     PromoteNode,
@@ -30,7 +28,7 @@ from broker.wire.failover import (
     StepDown,
     StepDownAnswer,
 )
-from broker.wire.failover_probes import (
+from broker.wire.cluster.failover_probes import (
     DiscoveredMDNSService,
     FailoverPlan,
     GetFailoverPlan,
@@ -39,11 +37,11 @@ from broker.wire.failover_probes import (
     PeerProbeResult,
     ReportProbeResults,
 )
-from broker.wire.ids import Service
-from broker.wire.mdns_name import build_mdns_service_label
-from broker.wire.node import GetStatus, StatusView
-from broker.wire.renewal import RenewalAnswer, RenewCallerCertificate
-from broker.wire.roster import (
+from broker.wire.cluster.mdns_name import build_mdns_service_label
+from broker.wire.cluster.signed_statements import SignedStatementGossip
+from broker.wire.hosts.enrollment import CreateInvite, InviteView, JoinAnswer
+from broker.wire.hosts.renewal import RenewalAnswer, RenewCallerCertificate
+from broker.wire.hosts.roster import (
     GetHeartbeatPlan,
     GetMember,
     GetTrustBundle,
@@ -55,8 +53,10 @@ from broker.wire.roster import (
     TrustBundleInstalled,
     TrustBundleReply,
 )
-from broker.wire.signed_statements import SignedStatementGossip
-from broker.wire.work import LeaseWork, LeaseWorkReply, RenewMember
+from broker.wire.ids import Service
+from broker.wire.node import GetStatus, StatusView
+from broker.wire.processes.work import LeaseWork, LeaseWorkReply, RenewMember
+from broker.wire.revocation.enforcement import EnforcementView, GetEnforcement
 from tests.support.mesh.deferred_replies import wait_for_deferred_reply
 from tests.support.mesh.failover_helpers import (
     MakeMesh,

@@ -11,13 +11,19 @@ from broker.server.cluster.failover.twin_state import CONTACT_TIMEOUT_MS
 from broker.server.engine.peers import gaps
 from broker.server.rules.failover_election import twin_precedence
 from broker.wire.base import Ack, Reply
-from broker.wire.enforcement import GetRevocationReport, RevocationReport
-from broker.wire.failover import PromoteNode, PromotionAnswer, RemoveStandby
-from broker.wire.failover_probes import FailoverPlan, GetFailoverPlan
-from broker.wire.guests import GuestCertificateIssued, IssueGuestCertificate
+from broker.wire.certificates.guests import GuestCertificateIssued, IssueGuestCertificate
+from broker.wire.cluster.failover import PromoteNode, PromotionAnswer, RemoveStandby
+from broker.wire.cluster.failover_probes import FailoverPlan, GetFailoverPlan
+from broker.wire.cluster.twins import (
+    ReportTwinAnswer,
+    TwinAnswer,
+    TwinProbe,
+    TwinReport,
+    TwinStanding,
+)
 from broker.wire.ids import Service
 from broker.wire.node import GetStatus, StatusView
-from broker.wire.twins import ReportTwinAnswer, TwinAnswer, TwinProbe, TwinReport, TwinStanding
+from broker.wire.revocation.enforcement import GetRevocationReport, RevocationReport
 from tests.support.cli.real_console import running_console
 from tests.support.mesh.copied_mesh import (
     COPY,

@@ -8,26 +8,31 @@ from msgspec.structs import replace
 from broker.common.errors import ConflictError
 from broker.server.rules.pki.crl import list_crl_serials
 from broker.wire.base import Ack, Reply
-from broker.wire.deployments import (
+from broker.wire.certificates.deployments import (
     DeploymentReport,
     DeploymentsView,
     ListDeployments,
     StoredCertificate,
 )
-from broker.wire.enrollment import CACertificatesAndCRLsReply, GetCACertificatesAndCRLs
-from broker.wire.fact_levels import GUESTS_LEVEL
-from broker.wire.failover import NominateStandby
-from broker.wire.guests import (
+from broker.wire.certificates.guests import (
     AuthorizeServiceCertificate,
     GuestView,
     IssueServiceCertificate,
     ReleaseService,
     RevokeGuest,
 )
+from broker.wire.certificates.inventory import RevokeCertificate
+from broker.wire.cluster.failover import NominateStandby
+from broker.wire.hosts.enrollment import CACertificatesAndCRLsReply, GetCACertificatesAndCRLs
+from broker.wire.hosts.renewal import RenewalAnswer, RenewCallerCertificate
+from broker.wire.hosts.roster import (
+    GetRevocationPropagation,
+    LeaveMesh,
+    RevocationAnswer,
+    RevokeMember,
+)
 from broker.wire.ids import Service
-from broker.wire.inventory import RevokeCertificate
-from broker.wire.renewal import RenewalAnswer, RenewCallerCertificate
-from broker.wire.roster import GetRevocationPropagation, LeaveMesh, RevocationAnswer, RevokeMember
+from broker.wire.journal.fact_levels import GUESTS_LEVEL
 from tests.support.mesh.backup_helpers import (
     restore_node_from_backup,
     run_until_restored_node_is_primary,

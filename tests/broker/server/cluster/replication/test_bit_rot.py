@@ -15,8 +15,8 @@ from broker.common.errors import BadPassphraseError, LedgerDamagedError, MeshErr
 from broker.server.authority.keys.vault import load_ca_key_directory
 from broker.server.engine.node import ledger_factory
 from broker.server.engine.node.membership import read_membership
-from broker.server.ledger import projection
 from broker.server.ledger.ledger import Ledger
+from broker.server.ledger.projections import projection
 from broker.server.rules.pki.issuer import Issuer
 from broker.server.rules.pki.seal import unlock_ca_keys_with_passphrase
 from tests.support.ledger.fact_builders import (

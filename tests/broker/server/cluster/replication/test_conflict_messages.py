@@ -13,8 +13,8 @@ from broker.server.cluster.replication.logic.conflict_messages import (
     describe_conflict,
     parse_legacy_conflict_side,
 )
-from broker.wire.failover import MergeConflictSideView
-from broker.wire.policy import Policy
+from broker.wire.authority.policy import Policy
+from broker.wire.cluster.failover import MergeConflictSideView
 
 AT = UnixSeconds(1_795_440_000)
 KEPT = MergeConflictSideView("m1", AT, "a1", "scanner", ("10.77.0.17",))

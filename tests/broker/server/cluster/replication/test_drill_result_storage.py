@@ -4,7 +4,7 @@ from pathlib import Path
 
 from broker.server.cluster.replication.standbys import LOCAL_DRILLS
 from broker.wire.base import Ack
-from broker.wire.failover import ListStandbys, RecordDrillResult, StandbyListView
+from broker.wire.cluster.failover import ListStandbys, RecordDrillResult, StandbyListView
 from broker.wire.ids import Service
 from tests.support.mesh.in_process_broker import InProcessBroker
 

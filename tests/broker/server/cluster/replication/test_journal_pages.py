@@ -19,16 +19,16 @@ from broker.server.cluster.replication.logic.pages import (
     unpack_unreplicated_entries,
 )
 from broker.wire import codec
-from broker.wire import replication as replica
-from broker.wire.messages import ReplyEnvelope
-from broker.wire.replication import (
+from broker.wire.cluster import replication as replica
+from broker.wire.cluster.replication import (
     JournalPage,
     JournalPosition,
     ReplicatedJournalEntry,
     UnreplicatedEntryBatch,
     UnreplicatedJournalEntry,
 )
-from broker.wire.signed_statements import SignedJournalHead
+from broker.wire.cluster.signed_statements import SignedJournalHead
+from broker.wire.messages import ReplyEnvelope
 
 HASH = "5a" * 32
 HEAD = SignedJournalHead(b"head", b"signature")

@@ -18,7 +18,7 @@ from broker.server.cluster.replication.logic.merge import (
     RevocationEntry,
     make_member_role_register_key,
 )
-from broker.wire.stamp import LogicalTimestamp
+from broker.wire.journal.logical_timestamps import LogicalTimestamp
 from tests.broker.server.cluster.replication.timestamps import make_logical_timestamp
 from tests.support.ledger import merge_model
 from tests.support.ledger.merge_model import make_entry_set, merge_entry_sets
@@ -44,7 +44,7 @@ def test_write_from_the_later_term_wins_and_the_other_is_listed_for_review() -> 
     [verdict] = resolve_conflicts(value)
     assert (verdict.rule, verdict.losing_member_id) == ("enrollment", "")
     assert (verdict.kept.value, verdict.lost.value) == ("closed", "open")
-    assert (verdict.kept.stamp, verdict.lost.stamp) == (
+    assert (verdict.kept.logical_time, verdict.lost.logical_time) == (
         make_logical_timestamp(2, 12, "boreas"),
         make_logical_timestamp(1, 30),
     )
@@ -87,7 +87,7 @@ def test_conflict_is_reported_only_if_the_losing_sides_last_write_has_another_va
             *line, LastWriterWinsWrite(make_logical_timestamp(2, 12), ENROLLMENT, "open", SEEN)
         )
     )
-    assert verdict.lost.stamp == make_logical_timestamp(1, 31)
+    assert verdict.lost.logical_time == make_logical_timestamp(1, 31)
 
 
 def test_conflict_that_already_awaits_operator_review_is_not_reported_again() -> None:

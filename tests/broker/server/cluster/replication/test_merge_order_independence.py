@@ -19,17 +19,21 @@ from broker.server.cluster.replication.logic.conflict_resolution import (
 )
 from broker.server.cluster.replication.logic.merge import MergeEntrySet
 from broker.server.cluster.replication.logic.merge_entries import build_merge_entry_set
-from broker.wire import facts
 from broker.wire.codec import decode_journal_record
-from broker.wire.facts import (
+from broker.wire.journal import facts
+from broker.wire.journal.facts import (
     AnyFact,
     MemberRevoked,
     MergeConflict,
     RecordMergedFromFormerPrimary,
     RecordOrigin,
 )
+from broker.wire.journal.logical_timestamps import (
+    LogicalTimestamp,
+    TimestampedFact,
+    get_original_logical_timestamp,
+)
 from broker.wire.node import NodeEndpoint
-from broker.wire.stamp import LogicalTimestamp, StampedFact, get_original_logical_timestamp
 from tests.support.ledger import merge_model
 
 pytestmark = pytest.mark.long
@@ -112,7 +116,7 @@ class PartitionSide:
         adopted = (fact for _, fact in self.rows if isinstance(fact, RecordMergedFromFormerPrimary))
         return any(fact.origin.hash == origin.hash for fact in adopted)
 
-    def find_potential_conflicts(self, _fact: AnyFact) -> list[StampedFact]:
+    def find_potential_conflicts(self, _fact: AnyFact) -> list[TimestampedFact]:
         """Return all journal records, a superset of those that could conflict with `_fact`."""
         return [
             (get_original_logical_timestamp(fact.origin), decode_journal_record(fact.payload))

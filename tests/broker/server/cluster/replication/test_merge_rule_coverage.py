@@ -1,7 +1,7 @@
 """Whoever adds a journal record that changes state must decide what a merge does with it."""
 
 from broker.server.cluster.replication.logic.merge_entries import _CONVERTERS
-from broker.server.ledger.projection import PROJECTORS
+from broker.server.ledger.projections.projection import PROJECTORS
 
 RESOLVED_ELSEWHERE = {
     "both sides' records are kept": """

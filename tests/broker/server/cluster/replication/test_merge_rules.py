@@ -22,7 +22,7 @@ from broker.server.cluster.replication.logic.merge import (
     TOTPUse,
     make_member_role_register_key,
 )
-from broker.wire.stamp import LogicalTimestamp
+from broker.wire.journal.logical_timestamps import LogicalTimestamp
 from tests.broker.server.cluster.replication.timestamps import make_logical_timestamp
 from tests.support.ledger import merge_model
 from tests.support.ledger.merge_model import make_entry_set, merge_entry_sets
@@ -209,7 +209,7 @@ def test_conflict_resolution_revokes_only_the_newer_member(nodes: list[MergeEntr
     verdicts = resolve_conflicts(before)
     for verdict in verdicts:
         if verdict.losing_member_id:
-            assert verdict.kept.stamp < verdict.lost.stamp
+            assert verdict.kept.logical_time < verdict.lost.logical_time
             assert verdict.kept.member_id != verdict.losing_member_id
     judged = {verdict.losing_member_id for verdict in verdicts}
     assert set(apply_conflict_resolutions(before).revoked) - set(before.revoked) == judged - {""}

@@ -16,19 +16,23 @@ from broker.server.cluster.replication.logic.conflict_resolution import (
     resolve_conflicts,
 )
 from broker.server.cluster.replication.logic.merge_entries import build_merge_entry_set
-from broker.wire import facts
+from broker.wire.cluster.replication import ReplicatedJournalEntry, UnreplicatedJournalEntry
 from broker.wire.codec import decode_journal_record, encode_journal_record
-from broker.wire.facts import (
+from broker.wire.ids import Role
+from broker.wire.journal import facts
+from broker.wire.journal.facts import (
     AnyFact,
     MemberRevoked,
     MergeConflict,
     RecordMergedFromFormerPrimary,
     RecordOrigin,
 )
-from broker.wire.ids import Role
+from broker.wire.journal.logical_timestamps import (
+    LogicalTimestamp,
+    TimestampedFact,
+    get_original_logical_timestamp,
+)
 from broker.wire.node import NodeEndpoint
-from broker.wire.replication import ReplicatedJournalEntry, UnreplicatedJournalEntry
-from broker.wire.stamp import LogicalTimestamp, StampedFact, get_original_logical_timestamp
 from tests.support.ledger import merge_model
 
 NOW = UnixSeconds(1_700_000_000)
@@ -54,7 +58,7 @@ class FakeJournal:
         adopted = [fact for _, fact in self.rows if isinstance(fact, RecordMergedFromFormerPrimary)]
         return any(fact.origin.hash == origin.hash for fact in adopted)
 
-    def find_potential_conflicts(self, _fact: AnyFact) -> list[StampedFact]:
+    def find_potential_conflicts(self, _fact: AnyFact) -> list[TimestampedFact]:
         """Return all journal records, a superset of those that could conflict with `_fact`."""
         return [
             (get_original_logical_timestamp(fact.origin), decode_journal_record(fact.payload))

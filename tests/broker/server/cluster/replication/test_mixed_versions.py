@@ -11,21 +11,27 @@ from broker.common.errors import ConflictError, UnknownKindError
 from broker.common.runtime.exit_codes import Exit
 from broker.server.cluster.failover import handover
 from broker.server.engine.peers import standby_levels
-from broker.server.ledger.superseded_rows import AUDIT_ONLY_FACTS
-from broker.wire import fact_levels
+from broker.server.ledger.journal.superseded_rows import AUDIT_ONLY_FACTS
 from broker.wire.base import Ack
-from broker.wire.console_api import DrillReport
-from broker.wire.fact_levels import BASE_LEVEL, CURRENT_LEVEL, GUESTS_LEVEL
-from broker.wire.facts import AnyFact, GuestRevoked, MemberJoined, RequestForwarded, SSHRevoked
-from broker.wire.failover import (
+from broker.wire.certificates.guests import GuestCertificateIssued, IssueGuestCertificate
+from broker.wire.cluster.failover import (
     ListStandbys,
     NominateStandby,
     RemoveStandby,
     StandbyListEntry,
     StandbyListView,
 )
-from broker.wire.guests import GuestCertificateIssued, IssueGuestCertificate
+from broker.wire.console_api import DrillReport
 from broker.wire.ids import Service
+from broker.wire.journal import fact_levels
+from broker.wire.journal.fact_levels import BASE_LEVEL, CURRENT_LEVEL, GUESTS_LEVEL
+from broker.wire.journal.facts import (
+    AnyFact,
+    GuestRevoked,
+    MemberJoined,
+    RequestForwarded,
+    SSHRevoked,
+)
 from broker.wire.node import GetStatus, StatusView
 from tests.support.mesh.in_process_broker import make_csr
 from tests.support.mesh.in_process_mesh import InProcessMesh

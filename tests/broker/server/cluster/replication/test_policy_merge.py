@@ -14,10 +14,10 @@ from broker.server.cluster.replication.logic.conflict_resolution import (
     plan_merge_of_unreplicated_entries,
 )
 from broker.server.ledger.ledger import Ledger
-from broker.wire import facts
-from broker.wire.facts import AnyFact, MergeConflict, RecordOrigin
+from broker.wire.authority.policy import Policy
+from broker.wire.journal import facts
+from broker.wire.journal.facts import AnyFact, MergeConflict, RecordOrigin
 from broker.wire.node import NodeEndpoint
-from broker.wire.policy import Policy
 from tests.support.ledger import merge_model
 from tests.support.open_ledgers import close_after_test
 

@@ -5,11 +5,11 @@ import hashlib
 import pytest
 
 from broker.server.cluster.replication.logic import conflict_resolution, merge
-from broker.wire.enrollment import CreateInvite, InviteView, JoinAnswer
+from broker.wire.hosts.enrollment import CreateInvite, InviteView, JoinAnswer
+from broker.wire.hosts.roster import RevocationAnswer, RevokeMember
 from broker.wire.ids import Service
-from broker.wire.login import DisableLogin, LoginChanged
-from broker.wire.roster import RevocationAnswer, RevokeMember
-from broker.wire.stamp import LogicalTimestamp
+from broker.wire.journal.logical_timestamps import LogicalTimestamp
+from broker.wire.people.login import DisableLogin, LoginChanged
 from tests.support.ledger.merge_model import make_entry_set
 from tests.support.login import helpers as login
 from tests.support.mesh.failover_helpers import MakeMesh

@@ -7,10 +7,9 @@ import pytest
 from broker.common.errors import ConflictError, NotPrimaryError, StaleTermError
 from broker.common.units import Millis
 from broker.server.cluster.replication import unreplicated_entries
-from broker.wire.authority import CAInfoView, LockAuthority
+from broker.wire.authority.ca import CAInfoView, LockAuthority
 from broker.wire.base import Ack
-from broker.wire.enrollment import CreateInvite, InviteView, JoinAnswer
-from broker.wire.failover import (
+from broker.wire.cluster.failover import (
     ListMergeConflictReviews,
     MergeConflictListView,
     PromoteNode,
@@ -18,9 +17,9 @@ from broker.wire.failover import (
     StepDown,
     StepDownAnswer,
 )
-from broker.wire.ids import Service
-from broker.wire.renewal import StartRekey
-from broker.wire.roster import (
+from broker.wire.hosts.enrollment import CreateInvite, InviteView, JoinAnswer
+from broker.wire.hosts.renewal import StartRekey
+from broker.wire.hosts.roster import (
     GetTrustBundle,
     InstallTrustBundle,
     MemberView,
@@ -30,6 +29,7 @@ from broker.wire.roster import (
     TrustBundleInstalled,
     TrustBundleReply,
 )
+from broker.wire.ids import Service
 from tests.support.mesh.failover_helpers import (
     MakeMesh,
     get_journal_event_names,

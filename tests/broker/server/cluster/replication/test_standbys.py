@@ -18,12 +18,14 @@ from broker.server.cluster.replication.logic.pages import (
     decompress_journal_page,
 )
 from broker.wire.base import Ack
-from broker.wire.facts import EnrollmentClosed
-from broker.wire.failover import ListStandbys, NominateStandby, RemoveStandby, StandbyListView
-from broker.wire.failover_probes import HelloAnswer, KeyHolderProbe
-from broker.wire.ids import Service
-from broker.wire.reasons import Reason
-from broker.wire.replication import (
+from broker.wire.cluster.failover import (
+    ListStandbys,
+    NominateStandby,
+    RemoveStandby,
+    StandbyListView,
+)
+from broker.wire.cluster.failover_probes import HelloAnswer, KeyHolderProbe
+from broker.wire.cluster.replication import (
     EncryptedCAKeyPackage,
     FetchCAKey,
     GetRosterSyncPlan,
@@ -34,13 +36,16 @@ from broker.wire.replication import (
     ReportStandbyReady,
     RosterSyncPlan,
 )
-from broker.wire.roster import (
+from broker.wire.cluster.signed_statements import SignedStatementGossip
+from broker.wire.hosts.roster import (
     RevocationAnswer,
     RevokeMember,
     WhoAmI,
     WhoAmIAnswer,
 )
-from broker.wire.signed_statements import SignedStatementGossip
+from broker.wire.ids import Service
+from broker.wire.journal.facts import EnrollmentClosed
+from broker.wire.reasons import Reason
 from tests.support.errors import has_reason
 from tests.support.mesh.failover_helpers import (
     get_role_report,

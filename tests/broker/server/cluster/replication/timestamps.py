@@ -1,6 +1,6 @@
 """Helpers for the tests of this directory."""
 
-from broker.wire.stamp import LogicalTimestamp
+from broker.wire.journal.logical_timestamps import LogicalTimestamp
 
 
 def make_logical_timestamp(term: int, sequence: int, node: str = "atlas") -> LogicalTimestamp:

@@ -12,7 +12,7 @@ import pytest
 from broker.common.errors import StorageError
 from broker.server.engine.core.dispatch import IncomingMessage, OutgoingReply
 from broker.wire.codec import encode
-from broker.wire.enrollment import CreateInvite, InviteView
+from broker.wire.hosts.enrollment import CreateInvite, InviteView
 from broker.wire.ids import Service
 from broker.wire.messages import RequestEnvelope
 from tests.support.mesh.in_process_broker import InProcessBroker

@@ -11,11 +11,11 @@ from broker.common.errors import StorageError
 from broker.common.units import UnixSeconds
 from broker.server.engine.core.dispatch import IncomingMessage
 from broker.server.engine.core.loop import BATCH_MS_MAX, BrokerLoop
-from broker.wire.audit import AuditVerificationResult, VerifyAudit
-from broker.wire.authority import CAInfoView, LockAuthority, UnlockAuthority
+from broker.wire.authority.ca import CAInfoView, LockAuthority, UnlockAuthority
 from broker.wire.base import Ack, ErrorReply, Request
+from broker.wire.cluster.audit import AuditVerificationResult, VerifyAudit
 from broker.wire.codec import encode
-from broker.wire.enrollment import (
+from broker.wire.hosts.enrollment import (
     CreateInvite,
     EnrollmentView,
     InviteView,
@@ -23,12 +23,17 @@ from broker.wire.enrollment import (
     JoinAnswer,
     SetTOTPEnrollmentOpen,
 )
-from broker.wire.facts import RenewalFailed, TOTPStepUsed
+from broker.wire.hosts.roster import (
+    AuthenticatedPeer,
+    GetTrustBundle,
+    RecordHeartbeat,
+    RevokeMember,
+)
 from broker.wire.ids import Service
+from broker.wire.journal.facts import RenewalFailed, TOTPStepUsed
 from broker.wire.messages import RequestEnvelope
 from broker.wire.node import GetNode, GetStatus, NodeView
-from broker.wire.roster import AuthenticatedPeer, GetTrustBundle, RecordHeartbeat, RevokeMember
-from broker.wire.work import (
+from broker.wire.processes.work import (
     CompleteWork,
     ExtendLease,
     LeaseWork,

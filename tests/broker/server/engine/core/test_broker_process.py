@@ -17,8 +17,13 @@ from broker.client.sync_client import BrokerClient
 from broker.common.errors import BadPassphraseError, DeadlineError, ThrottledError
 from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.postgres.dsn import START_HINT
-from broker.wire.authority import CAInfoView, LockAuthority, UnlockAuthority
-from broker.wire.enrollment import CreateInvite, EnrollmentView, InviteView, SetTOTPEnrollmentOpen
+from broker.wire.authority.ca import CAInfoView, LockAuthority, UnlockAuthority
+from broker.wire.hosts.enrollment import (
+    CreateInvite,
+    EnrollmentView,
+    InviteView,
+    SetTOTPEnrollmentOpen,
+)
 from broker.wire.ids import Service
 from broker.wire.node import GetNode, NodeView
 from broker.wire.reasons import Reason

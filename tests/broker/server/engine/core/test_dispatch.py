@@ -21,17 +21,17 @@ from broker.common.errors import (
 from broker.server.engine.core.dispatch import IncomingMessage
 from broker.server.engine.core.lock import hold_broker_lock
 from broker.server.subcommands.create import create_mesh
-from broker.wire.audit import AuditView, ListAudit
-from broker.wire.authority import CAInfoView, LockAuthority
+from broker.wire.authority.ca import CAInfoView, LockAuthority
 from broker.wire.base import ErrorReply
+from broker.wire.cluster.audit import AuditView, ListAudit
 from broker.wire.codec import MESSAGE_BYTES_MAX, VERSION_FRAME, encode
-from broker.wire.enrollment import (
+from broker.wire.events import RosterChanged
+from broker.wire.hosts.enrollment import (
     EnrollmentView,
     InviteListView,
     ListInvites,
     SetTOTPEnrollmentOpen,
 )
-from broker.wire.events import RosterChanged
 from broker.wire.ids import Service
 from broker.wire.messages import RequestEnvelope
 from broker.wire.node import GetNode, NodeView

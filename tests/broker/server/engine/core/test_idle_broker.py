@@ -12,8 +12,8 @@ from broker.server.engine.core.loop import BUSY_MS, TICK_MS, BrokerLoop
 from broker.server.engine.peers.presence import RESAVE_INTERVAL_MS
 from broker.server.holders.roster.members import get_revocation_propagation
 from broker.server.periodic import IDLE_INTERVAL_MS_MAX
-from broker.wire.enrollment import CreateInvite
 from broker.wire.events import WorkAvailable
+from broker.wire.hosts.enrollment import CreateInvite
 from broker.wire.ids import Service
 from broker.wire.node import GetNode
 from tests.support.mesh.failover_helpers import MakeMesh

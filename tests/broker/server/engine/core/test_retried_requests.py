@@ -8,10 +8,15 @@ import pytest
 
 from broker.common.errors import ApprovalDeniedError, MeshError, ThrottledError
 from broker.server.holders.enrollment.approval_limits import PENDING_PER_SOURCE_MAX
-from broker.wire.approval import ApprovalView, DecideApproval
-from broker.wire.enrollment import CreateInvite, InviteView, JoinAnswer, PollPendingJoinRequest
+from broker.wire.hosts.approval import ApprovalView, DecideApproval
+from broker.wire.hosts.enrollment import (
+    CreateInvite,
+    InviteView,
+    JoinAnswer,
+    PollPendingJoinRequest,
+)
+from broker.wire.hosts.roster import RevocationAnswer, RevokeMember
 from broker.wire.ids import Service
-from broker.wire.roster import RevocationAnswer, RevokeMember
 from tests.support.mesh.in_process_broker import InProcessBroker, make_csr, make_join_request
 
 

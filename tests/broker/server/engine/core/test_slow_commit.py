@@ -13,7 +13,7 @@ from broker.client import BrokerClient
 from broker.common.errors import MeshError, StorageError
 from broker.server.handlers import HANDLERS
 from broker.server.ledger.sqlite import background_commit, file
-from broker.wire.enrollment import CreateInvite, InviteListView, InviteView, ListInvites
+from broker.wire.hosts.enrollment import CreateInvite, InviteListView, InviteView, ListInvites
 from broker.wire.ids import Service
 from broker.wire.node import GetNode, NodeView
 from tests.support.mesh.threaded_broker import ThreadedBroker

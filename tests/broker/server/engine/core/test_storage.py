@@ -9,11 +9,11 @@ import pytest
 from broker.common.clock import boottime_ms, wall_clock_s
 from broker.common.errors import StorageError
 from broker.wire.base import Ack
-from broker.wire.enrollment import CreateInvite, InviteView
 from broker.wire.events import WorkAvailable
+from broker.wire.hosts.enrollment import CreateInvite, InviteView
 from broker.wire.ids import Service
-from broker.wire.metrics import Metric
-from broker.wire.work import (
+from broker.wire.monitoring.metrics import Metric
+from broker.wire.processes.work import (
     CompleteWork,
     LeaseWork,
     LeaseWorkReply,

@@ -17,11 +17,11 @@ from broker.server.engine.host_reports.presence import MemberPresence
 from broker.server.engine.node.logic.certificate import LocalCertificateState
 from broker.server.holders.renewal_scheduling.due_renewals import get_own_cert_renewal_due_time
 from broker.wire.base import Ack
-from broker.wire.enrollment import JoinAnswer
+from broker.wire.hosts.enrollment import JoinAnswer
+from broker.wire.hosts.renewal import ForceRenewal
+from broker.wire.hosts.roster import RevocationAnswer, RevokeMember
 from broker.wire.ids import Service
 from broker.wire.node import GetStatus, StatusView
-from broker.wire.renewal import ForceRenewal
-from broker.wire.roster import RevocationAnswer, RevokeMember
 from tests.support.mesh.failover_helpers import MakeMesh, stop_primary_and_await_failover
 from tests.support.mesh.in_process_broker import make_csr, make_join_request
 from tests.support.mesh.in_process_mesh import InProcessMesh

@@ -5,9 +5,9 @@ from pathlib import Path
 from broker.common.units import UnixSeconds
 from broker.server.rules.failover_election.inputs import Leader
 from broker.wire.base import Ack
+from broker.wire.hosts.renewal import ReportOwnCertificate
 from broker.wire.ids import Service
 from broker.wire.node import GetNode, GetStatus, NodeView, StatusView
-from broker.wire.renewal import ReportOwnCertificate
 from tests.support.mesh.in_process_broker import InProcessBroker
 from tests.support.mesh.in_process_mesh import InProcessMesh, install_fake_clock
 

@@ -12,7 +12,7 @@ import pytest
 from broker.common.errors import LedgerDamagedError
 from broker.server.engine.node import ledger_factory
 from broker.server.engine.node.ledger_factory import VERIFIED_HEAD_FILE, VerifiedHeadMarker
-from broker.wire.enrollment import EnrollmentView, SetTOTPEnrollmentOpen
+from broker.wire.hosts.enrollment import EnrollmentView, SetTOTPEnrollmentOpen
 from broker.wire.ids import Service
 from tests.support.mesh.in_process_broker import InProcessBroker
 

@@ -5,14 +5,14 @@ from typing import get_args
 import pytest
 
 from broker.server.handlers import HANDLERS
-from broker.wire.approval import DecideApproval
-from broker.wire.authority import LockAuthority, UnlockAuthority
+from broker.wire.authority.ca import LockAuthority, UnlockAuthority
 from broker.wire.base import Request
+from broker.wire.hosts.approval import DecideApproval
+from broker.wire.hosts.roster import RevokeMember
 from broker.wire.ids import Service
-from broker.wire.liveness import Goodbye, RegisterWorker, WorkerHeartbeat
 from broker.wire.messages import AnyRequest
 from broker.wire.node import GetNode
-from broker.wire.roster import RevokeMember
+from broker.wire.processes.liveness import Goodbye, RegisterWorker, WorkerHeartbeat
 from tests.support.allowed import ALLOWED, EVERYONE
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 from broker.client.protocol import default_heartbeat_deadline_ms
 from broker.wire.codec import WIRE_VERSION
 from broker.wire.ids import Service
-from broker.wire.liveness import RegisterWorker, WorkerRegistered
+from broker.wire.processes.liveness import RegisterWorker, WorkerRegistered
 from tests.support.mesh.in_process_broker import InProcessBroker
 
 

@@ -3,7 +3,7 @@
 from broker.common.units import Millis
 from broker.server.engine.processes.logic.liveness import DEAD_KEPT_MS, WorkerTable
 from broker.wire.ids import Service
-from broker.wire.liveness import SILENCE_MS_MAX, RegisterWorker, WorkerHeartbeat
+from broker.wire.processes.liveness import SILENCE_MS_MAX, RegisterWorker, WorkerHeartbeat
 
 
 def make_worker_registration(instance: str = "renewal-0", pid: int = 1) -> RegisterWorker:

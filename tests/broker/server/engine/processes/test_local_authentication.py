@@ -7,18 +7,18 @@ import pytest
 from broker.common.clock import boottime_ms
 from broker.common.errors import ForbiddenError, UnregisteredError
 from broker.common.units import Millis
-from broker.wire.authority import LockAuthority
+from broker.wire.authority.ca import LockAuthority
 from broker.wire.base import Ack
 from broker.wire.ids import Service
-from broker.wire.liveness import (
+from broker.wire.node import GetNode, NodeView
+from broker.wire.processes.liveness import (
     Goodbye,
     WorkerHeartbeat,
     WorkerHeartbeatReply,
     WorkerRegistered,
 )
-from broker.wire.node import GetNode, NodeView
+from broker.wire.processes.watchdog import OverdueProcessesView, ReportProcesses
 from broker.wire.reasons import Reason
-from broker.wire.watchdog import OverdueProcessesView, ReportProcesses
 from tests.support.errors import has_reason
 from tests.support.mesh.peer_credentials import (
     GATEWAY_UID,

@@ -15,12 +15,12 @@ from broker.server.engine.processes.logic.remote import (
     require_grant_allows_request,
 )
 from broker.server.handlers import HANDLERS
-from broker.wire.authority import LockAuthority
+from broker.wire.authority.ca import LockAuthority
+from broker.wire.hosts.renewal import RenewWithLease
 from broker.wire.ids import Service
-from broker.wire.liveness import RegisterWorker, WorkerHeartbeat
 from broker.wire.node import GetNode
-from broker.wire.renewal import RenewWithLease
-from broker.wire.work import LeaseWork
+from broker.wire.processes.liveness import RegisterWorker, WorkerHeartbeat
+from broker.wire.processes.work import LeaseWork
 from tests.support.allowed import ALLOWED, EVERYONE
 
 NAS = RemoteWorkerGrant("aa" * 16, "nas", "01" * 16, "cc" * 32)

@@ -15,20 +15,26 @@ from broker.common.errors import (
     RevokedError,
     UnavailableError,
 )
-from broker.wire.audit import AuditView, ListAudit
 from broker.wire.base import Ack
+from broker.wire.cluster.audit import AuditView, ListAudit
+from broker.wire.hosts.renewal import RenewalAnswer, RenewWithLease
+from broker.wire.hosts.roster import MemberView, RenameMember, RevocationAnswer, RevokeMember
 from broker.wire.ids import Service
-from broker.wire.reasons import Reason
-from broker.wire.remote_workers import (
+from broker.wire.processes.remote_workers import (
     AuthorizeRemoteWorker,
     ListRemoteWorkers,
     RemoteWorkersView,
     RemoteWorkerView,
     RevokeRemoteWorker,
 )
-from broker.wire.renewal import RenewalAnswer, RenewWithLease
-from broker.wire.roster import MemberView, RenameMember, RevocationAnswer, RevokeMember
-from broker.wire.work import CompleteWork, InstallResult, LeaseWork, LeaseWorkReply, WorkFailed
+from broker.wire.processes.work import (
+    CompleteWork,
+    InstallResult,
+    LeaseWork,
+    LeaseWorkReply,
+    WorkFailed,
+)
+from broker.wire.reasons import Reason
 from tests.support.errors import has_reason
 from tests.support.mesh.failover_helpers import (
     MakeMesh,

@@ -22,13 +22,18 @@ from broker.server.engine.core.logic.remote_grant import RemoteWorkerGrant
 from broker.server.engine.processes.logic.remote import make_remote_connection_id
 from broker.wire.base import Ack, ErrorReply
 from broker.wire.codec import decode_reply_envelope
+from broker.wire.hosts.renewal import RenewalAnswer, RenewWithLease
+from broker.wire.hosts.roster import RevokeMember
 from broker.wire.ids import Service
-from broker.wire.liveness import Goodbye, WorkerHeartbeat, WorkerHeartbeatReply, WorkerRegistered
-from broker.wire.metrics import Metric, MetricSample
+from broker.wire.monitoring.metrics import Metric, MetricSample
 from broker.wire.node import GetNode, NodeView
-from broker.wire.renewal import RenewalAnswer, RenewWithLease
-from broker.wire.roster import RevokeMember
-from broker.wire.work import ExtendLease, LeaseWork, LeaseWorkReply
+from broker.wire.processes.liveness import (
+    Goodbye,
+    WorkerHeartbeat,
+    WorkerHeartbeatReply,
+    WorkerRegistered,
+)
+from broker.wire.processes.work import ExtendLease, LeaseWork, LeaseWorkReply
 from tests.support.mesh.remote_worker_helpers import (
     ZmqContext,
     connect_curve_dealer_socket,

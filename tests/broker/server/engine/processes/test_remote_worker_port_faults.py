@@ -26,14 +26,14 @@ from broker.server.engine.core.dispatch import IncomingMessage
 from broker.server.engine.core.loop import BrokerLoop
 from broker.server.periodic import PeriodicTasks
 from broker.server.subcommands.destroy import destroy_mesh
-from broker.wire.backup import DestroyParams
 from broker.wire.base import Ack
+from broker.wire.cluster.backup import DestroyParams
 from broker.wire.codec import encode
 from broker.wire.ids import Service
-from broker.wire.liveness import WorkerRegistered
 from broker.wire.messages import RequestEnvelope
 from broker.wire.node import GetNode, ListWorkers, NodeView, WorkersView
-from broker.wire.work import ExtendLease, LeaseWork
+from broker.wire.processes.liveness import WorkerRegistered
+from broker.wire.processes.work import ExtendLease, LeaseWork
 from tests.support.mesh.in_process_broker import InProcessBroker
 from tests.support.mesh.remote_worker_helpers import (
     ZmqContext,

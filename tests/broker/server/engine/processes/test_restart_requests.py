@@ -2,7 +2,7 @@
 
 from broker.common.units import Millis
 from broker.server.engine.processes.logic.liveness import RESTART_REQUEST_TTL_MS, RestartRequests
-from broker.wire.watchdog import PendingProcessRestart, SupervisedProcessEntry
+from broker.wire.processes.watchdog import PendingProcessRestart, SupervisedProcessEntry
 
 START = Millis(1000)
 RESTART = PendingProcessRestart("console", 100, "ann")

@@ -7,7 +7,7 @@ import pytest
 from broker.common.errors import ConflictError, NotFoundError, UnavailableError
 from broker.wire.base import Ack
 from broker.wire.ids import Service
-from broker.wire.watchdog import (
+from broker.wire.processes.watchdog import (
     OverdueProcessesView,
     PendingProcessRestart,
     ReportProcesses,

@@ -7,7 +7,7 @@ from broker.server.engine.processes.logic.liveness import (
     STARTUP_TIMEOUT_MS,
     find_workers_late_to_register,
 )
-from broker.wire.watchdog import SupervisedProcessEntry
+from broker.wire.processes.watchdog import SupervisedProcessEntry
 
 AFTER_STARTUP_MS = Millis(STARTUP_TIMEOUT_MS)
 

@@ -5,9 +5,13 @@ from pathlib import Path
 from broker.common.units import Millis
 from broker.server.engine.processes.logic.liveness import REREGISTER_TIMEOUT_MS, STARTUP_TIMEOUT_MS
 from broker.wire.ids import Service
-from broker.wire.liveness import WorkerHeartbeat, WorkerHeartbeatReply
-from broker.wire.metrics import Metric
-from broker.wire.watchdog import OverdueProcessesView, ReportProcesses, SupervisedProcessEntry
+from broker.wire.monitoring.metrics import Metric
+from broker.wire.processes.liveness import WorkerHeartbeat, WorkerHeartbeatReply
+from broker.wire.processes.watchdog import (
+    OverdueProcessesView,
+    ReportProcesses,
+    SupervisedProcessEntry,
+)
 from tests.support.mesh.in_process_broker import InProcessBroker
 from tests.support.metrics_helpers import get_metric_value, scrape_metrics
 

@@ -5,7 +5,7 @@ import pytest
 from broker.common.errors import LeaseLostError
 from broker.common.units import Millis
 from broker.server.engine.processes.logic.lease import BOOT_SHIFT, LeaseTable
-from broker.wire.work import GenerateKeyAndCSR
+from broker.wire.processes.work import GenerateKeyAndCSR
 
 ITEM = GenerateKeyAndCSR("nas")
 

@@ -6,17 +6,21 @@ from itertools import permutations
 import pytest
 
 from broker.common.errors import ConflictError, ForbiddenError, MalformedMessageError, NotFoundError
-from broker.wire.access import AccessKind, ListOwners, OwnerChange, OwnersView, SetOwner
 from broker.wire.base import Reply
-from broker.wire.dashboard import GrantDashboardAccess
-from broker.wire.end_access import EndAccess
-from broker.wire.enforcement import AccessView, ListAccess
-from broker.wire.fact_levels import OWNERS_LEVEL, ROOT_KEY_LEVEL
-from broker.wire.failover import ListMergeConflictReviews
-from broker.wire.guests import AuthorizeServiceCertificate, IssueGuestCertificate, RevokeGuest
+from broker.wire.certificates.guests import (
+    AuthorizeServiceCertificate,
+    IssueGuestCertificate,
+    RevokeGuest,
+)
+from broker.wire.cluster.failover import ListMergeConflictReviews
 from broker.wire.ids import Service
-from broker.wire.ssh import RevokeSSHUser, SignSSHUserKey
-from broker.wire.tokens import CreateToken
+from broker.wire.journal.fact_levels import OWNERS_LEVEL, ROOT_KEY_LEVEL
+from broker.wire.people.access import AccessKind, ListOwners, OwnerChange, OwnersView, SetOwner
+from broker.wire.people.dashboard import GrantDashboardAccess
+from broker.wire.people.end_access import EndAccess
+from broker.wire.people.ssh import RevokeSSHUser, SignSSHUserKey
+from broker.wire.people.tokens import CreateToken
+from broker.wire.revocation.enforcement import AccessView, ListAccess
 from tests.support.mesh import backup_helpers
 from tests.support.mesh.failover_helpers import stop_primary_and_await_failover
 from tests.support.mesh.in_process_broker import make_csr

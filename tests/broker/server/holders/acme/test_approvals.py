@@ -12,8 +12,13 @@ from broker.common.errors import (
     ThrottledError,
 )
 from broker.server.holders.acme.accounts import UNAPPROVED_ACCOUNTS_MAX
-from broker.wire.acme import ACMEAccount, ACMEOrderView, FindACMEAccount, PlaceACMEOrder
-from broker.wire.approval import (
+from broker.wire.certificates.acme import (
+    ACMEAccount,
+    ACMEOrderView,
+    FindACMEAccount,
+    PlaceACMEOrder,
+)
+from broker.wire.hosts.approval import (
     ApprovalListView,
     ApprovalView,
     DecideApproval,

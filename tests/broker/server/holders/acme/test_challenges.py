@@ -23,14 +23,14 @@ from broker.server.holders.acme.challenges import (
     fail_timed_out_challenges,
 )
 from broker.server.holders.acme.open_mode import NEW_CLIENT_ORDER_QUOTA
-from broker.wire.acme import ACMEOrderView, DeactivateACMEAuthorization
 from broker.wire.base import Ack
-from broker.wire.challenges import get_challenge_types_for_name
-from broker.wire.enrollment import CreateInvite, InviteView
-from broker.wire.guests import GetGuest, GuestView, RevokeGuest
+from broker.wire.certificates.acme import ACMEOrderView, DeactivateACMEAuthorization
+from broker.wire.certificates.challenges import get_challenge_types_for_name
+from broker.wire.certificates.guests import GetGuest, GuestView, RevokeGuest
+from broker.wire.certificates.key_authorization import derive_challenge_token
+from broker.wire.hosts.enrollment import CreateInvite, InviteView
 from broker.wire.ids import Service
-from broker.wire.key_authorization import derive_challenge_token
-from broker.wire.work import ChallengeValidationResult
+from broker.wire.processes.work import ChallengeValidationResult
 from tests.support.acme.challenge_helpers import (
     APPS,
     BrokerACMEAccountClient,

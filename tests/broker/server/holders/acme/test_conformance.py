@@ -14,7 +14,7 @@ from broker.common.display.formatting import format_rfc3339
 from broker.common.runtime.paths import Paths
 from broker.server.holders.acme.accounts import UPDATE_QUOTA
 from broker.server.holders.acme.orders import PARALLEL_ORDERS_MAX
-from broker.wire.fact_levels import GUESTS_LEVEL
+from broker.wire.journal.fact_levels import GUESTS_LEVEL
 from tests.broker.server.holders.acme.in_process_server import InProcessACMEServer, serve_acme
 from tests.support.acme.challenge_helpers import (
     APPS,

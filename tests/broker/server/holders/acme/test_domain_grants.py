@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from broker.common.errors import ConflictError, NameNotAllowedError
-from broker.wire.acme import CreateGuestEABCredentials, GuestEABCredentials
-from broker.wire.guests import (
+from broker.wire.certificates.acme import CreateGuestEABCredentials, GuestEABCredentials
+from broker.wire.certificates.guests import (
     ChangeGuestNames,
     GuestCertificateIssued,
     GuestView,

@@ -7,7 +7,7 @@ from cryptography import x509
 from joserfc.jwk import ECKey
 
 from broker.common.errors import RevokedError
-from broker.wire.acme import (
+from broker.wire.certificates.acme import (
     ACMEAccount,
     ACMECertificate,
     ACMEOrderView,
@@ -17,7 +17,7 @@ from broker.wire.acme import (
     GuestEABCredentials,
     PlaceACMEOrder,
 )
-from broker.wire.failover import ListMergeConflictReviews, MergeConflictListView
+from broker.wire.cluster.failover import ListMergeConflictReviews, MergeConflictListView
 from broker.wire.ids import Service
 from tests.support.acme.client import (
     generate_account_key,

@@ -17,8 +17,8 @@ from broker.common.errors import (
     ThrottledError,
 )
 from broker.common.units import Millis, UnixSeconds
-from broker.wire.acme import ACMECertificate, ACMEOrder
-from broker.wire.challenges import ACMEAuthorizationState, ProofState
+from broker.wire.certificates.acme import ACMECertificate, ACMEOrder
+from broker.wire.certificates.challenges import ACMEAuthorizationState, ProofState
 from tests.support.acme.client import (
     decode_base64url,
     encode_base64url,

@@ -26,7 +26,8 @@ from broker.common.errors import (
 )
 from broker.common.units import UnixSeconds
 from broker.server.holders.acme.orders import OPEN_ORDERS_MAX
-from broker.wire.acme import (
+from broker.wire.base import Ack
+from broker.wire.certificates.acme import (
     ACMEAccount,
     ACMEAccountRequirements,
     ACMECertificate,
@@ -46,7 +47,6 @@ from broker.wire.acme import (
     RenewalWindow,
     RevokeACMECertificate,
 )
-from broker.wire.base import Ack
 from broker.wire.ids import Service
 from tests.support.acme.client import (
     encode_public_key_der,

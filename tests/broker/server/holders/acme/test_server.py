@@ -9,7 +9,8 @@ import pytest
 from broker.common.runtime.paths import Paths
 from broker.common.settings.loading import parse_settings
 from broker.common.units import UnixSeconds
-from broker.wire.acme import (
+from broker.wire.base import Request
+from broker.wire.certificates.acme import (
     ACMEAccount,
     ACMEAccountRequirements,
     ACMECertificate,
@@ -22,7 +23,6 @@ from broker.wire.acme import (
     GetACMERequirements,
     PlaceACMEOrder,
 )
-from broker.wire.base import Request
 from broker.wire.ids import Service
 from tests.support.acme.client import sign_jws
 from tests.support.acme.https_client import ACMEClient, ACMEProblem

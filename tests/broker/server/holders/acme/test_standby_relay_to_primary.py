@@ -14,7 +14,8 @@ from broker.common.errors import (
     WithheldError,
 )
 from broker.server.holders.acme.ca_hostname import renew_own_cert_if_missing_ca_name
-from broker.wire.acme import (
+from broker.wire.base import Request
+from broker.wire.certificates.acme import (
     ACMEAccount,
     ACMEOrderView,
     CreateGuestEABCredentials,
@@ -23,7 +24,6 @@ from broker.wire.acme import (
     PlaceACMEOrder,
     RelayedACMEReply,
 )
-from broker.wire.base import Request
 from broker.wire.ids import Service
 from broker.wire.node import MeshView, NodeEndpoint, NodeView
 from tests.support.acme.client import (

@@ -19,7 +19,7 @@ from broker.common.errors import (
 from broker.server.ledger.rows import JournalRow
 from broker.wire.base import Ack
 from broker.wire.ids import Service
-from broker.wire.tokens import (
+from broker.wire.people.tokens import (
     AuthenticateAPIToken,
     CreateToken,
     ListTokens,

@@ -16,19 +16,15 @@ from broker.common.units import UnixSeconds
 from broker.server.holders.roster.lifecycle import symlink_renamed_certificate_directory
 from broker.server.rules.pki.authority import der_to_pem
 from broker.wire.base import Ack, Reply, Request
-from broker.wire.enrollment import (
+from broker.wire.hosts.enrollment import (
     CreateInvite,
     InviteView,
     IssuedCertificateChain,
     JoinAnswer,
     PollPendingJoinRequest,
 )
-from broker.wire.facts import AnyFact, MemberRenamed
-from broker.wire.facts_enrollment import ApprovalGranted, ApprovalRequested
-from broker.wire.ids import Service
-from broker.wire.reasons import Reason
-from broker.wire.renewal import RenewalAnswer, RenewCallerCertificate
-from broker.wire.roster import (
+from broker.wire.hosts.renewal import RenewalAnswer, RenewCallerCertificate
+from broker.wire.hosts.roster import (
     ChangeMemberSANs,
     LeaveMesh,
     MemberView,
@@ -38,6 +34,10 @@ from broker.wire.roster import (
     WhoAmI,
     WhoAmIAnswer,
 )
+from broker.wire.ids import Service
+from broker.wire.journal.facts import AnyFact, MemberRenamed
+from broker.wire.journal.records.enrollment import ApprovalGranted, ApprovalRequested
+from broker.wire.reasons import Reason
 from tests.support.errors import has_reason
 from tests.support.mesh.backup_helpers import take_backup
 from tests.support.mesh.failover_helpers import MakeMesh

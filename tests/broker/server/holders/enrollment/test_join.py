@@ -22,10 +22,10 @@ from broker.common.errors import (
     NotFoundError,
     ThrottledError,
 )
-from broker.wire.approval import ApprovalListView, ApprovalView, DecideApproval, ListApprovals
-from broker.wire.authority import CAInfoView, LockAuthority
+from broker.wire.authority.ca import CAInfoView, LockAuthority
 from broker.wire.base import Ack
-from broker.wire.enrollment import (
+from broker.wire.hosts.approval import ApprovalListView, ApprovalView, DecideApproval, ListApprovals
+from broker.wire.hosts.enrollment import (
     CreateInvite,
     EnrollmentView,
     InviteView,
@@ -34,10 +34,10 @@ from broker.wire.enrollment import (
     RevokeInvite,
     SetTOTPEnrollmentOpen,
 )
+from broker.wire.hosts.roster import ReinstateMember, RevocationAnswer, RevokeMember
 from broker.wire.ids import Service
+from broker.wire.processes.work import ApprovalResult, CompleteWork, LeaseWork, LeaseWorkReply
 from broker.wire.reasons import Reason
-from broker.wire.roster import ReinstateMember, RevocationAnswer, RevokeMember
-from broker.wire.work import ApprovalResult, CompleteWork, LeaseWork, LeaseWorkReply
 from tests.support.errors import has_reason
 from tests.support.mesh.in_process_broker import (
     InProcessBroker,

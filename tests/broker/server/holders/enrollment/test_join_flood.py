@@ -18,11 +18,16 @@ from broker.server.engine.processes.leases import LEASE_MS
 from broker.server.holders.enrollment import wrong_codes
 from broker.server.holders.enrollment.approval_limits import PENDING_PER_SOURCE_MAX
 from broker.server.periodic import PeriodicTasks
-from broker.wire.approval import ApprovalListView, ListApprovals
 from broker.wire.base import Ack
-from broker.wire.enrollment import CreateInvite, InviteView, JoinAnswer, PollPendingJoinRequest
+from broker.wire.hosts.approval import ApprovalListView, ListApprovals
+from broker.wire.hosts.enrollment import (
+    CreateInvite,
+    InviteView,
+    JoinAnswer,
+    PollPendingJoinRequest,
+)
 from broker.wire.ids import Service
-from broker.wire.work import (
+from broker.wire.processes.work import (
     ApprovalResult,
     CompleteWork,
     Lease,

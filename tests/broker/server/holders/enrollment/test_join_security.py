@@ -10,10 +10,10 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from broker.common.errors import CSRRejectedError, NameNotAllowedError, StorageError
-from broker.wire.audit import AuditView, ListAudit
-from broker.wire.enrollment import CreateInvite, InviteView, JoinAnswer
+from broker.wire.cluster.audit import AuditView, ListAudit
+from broker.wire.hosts.enrollment import CreateInvite, InviteView, JoinAnswer
+from broker.wire.hosts.roster import WhoAmI, WhoAmIAnswer
 from broker.wire.ids import Service
-from broker.wire.roster import WhoAmI, WhoAmIAnswer
 from tests.support.mesh.in_process_broker import (
     InProcessBroker,
     get_issued_certificate,

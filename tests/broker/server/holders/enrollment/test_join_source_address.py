@@ -5,7 +5,7 @@ import hashlib
 import pytest
 from cryptography import x509
 
-from broker.wire.enrollment import CreateInvite, InviteView, JoinAnswer
+from broker.wire.hosts.enrollment import CreateInvite, InviteView, JoinAnswer
 from broker.wire.ids import Service
 from tests.support.mesh.in_process_broker import make_csr, make_join_request
 

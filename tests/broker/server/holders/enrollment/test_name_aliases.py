@@ -15,9 +15,11 @@ from cryptography.hazmat.primitives.twofactor.totp import TOTP
 
 from broker.common.clock import wall_clock_s
 from broker.common.errors import NameNotAllowedError
-from broker.wire.approval import ApprovalView, DecideApproval
+from broker.wire.authority.policy import PolicyPatch, PolicyView, SetPolicy
 from broker.wire.base import Ack
-from broker.wire.enrollment import (
+from broker.wire.cluster.signed_statements import JournalHeadPosition
+from broker.wire.hosts.approval import ApprovalView, DecideApproval
+from broker.wire.hosts.enrollment import (
     CreateInvite,
     InviteListView,
     InviteView,
@@ -25,9 +27,7 @@ from broker.wire.enrollment import (
     ListInvites,
     PollPendingJoinRequest,
 )
-from broker.wire.ids import Service
-from broker.wire.policy import PolicyPatch, PolicyView, SetPolicy
-from broker.wire.roster import (
+from broker.wire.hosts.roster import (
     GetMember,
     GetRevocationPropagation,
     LeaveMesh,
@@ -39,7 +39,7 @@ from broker.wire.roster import (
     RevocationAnswer,
     RevokeMember,
 )
-from broker.wire.signed_statements import JournalHeadPosition
+from broker.wire.ids import Service
 from tests.support.mesh.in_process_broker import (
     InProcessBroker,
     get_issued_certificate,

@@ -13,11 +13,14 @@ from broker.common.clock import wall_clock_s
 from broker.common.errors import ForbiddenError, MeshError
 from broker.server.handlers import HANDLERS
 from broker.server.rules.policy.operators import require_operator_name
-from broker.wire.approval import ApprovalListView, ApprovalView, DecideApproval, ListApprovals
-from broker.wire.authority import CAInfoView, LockAuthority, UnlockAuthority
-from broker.wire.backup import TakeBackup
+from broker.wire.authority.ca import CAInfoView, LockAuthority, UnlockAuthority
+from broker.wire.authority.key_slots import UnlockWithTOTP
+from broker.wire.authority.policy import Policy, PolicyPatch, PolicyView, Profile, SetPolicy
 from broker.wire.base import Ack, Request
-from broker.wire.enrollment import (
+from broker.wire.cluster.backup import TakeBackup
+from broker.wire.cluster.failover import PromoteNode, RecordDrillResult, StepDown, TriggerRosterSync
+from broker.wire.hosts.approval import ApprovalListView, ApprovalView, DecideApproval, ListApprovals
+from broker.wire.hosts.enrollment import (
     CreateInvite,
     EnrollmentView,
     InviteView,
@@ -25,18 +28,15 @@ from broker.wire.enrollment import (
     PollPendingJoinRequest,
     SetTOTPEnrollmentOpen,
 )
-from broker.wire.failover import PromoteNode, RecordDrillResult, StepDown, TriggerRosterSync
+from broker.wire.hosts.renewal import ForceRenewal, StartHookTest
+from broker.wire.hosts.roster import RequestMemberRenewal, RevocationAnswer, RevokeMember
 from broker.wire.ids import Service
-from broker.wire.key_slots import UnlockWithTOTP
 from broker.wire.messages import AnyRequest
-from broker.wire.notifications import SendTestNotification
-from broker.wire.operator_names import format_operator
-from broker.wire.policy import Policy, PolicyPatch, PolicyView, Profile, SetPolicy
-from broker.wire.renewal import ForceRenewal, StartHookTest
-from broker.wire.roster import RequestMemberRenewal, RevocationAnswer, RevokeMember
-from broker.wire.sharing import ShareSettings
-from broker.wire.watchdog import RestartProcess
-from broker.wire.work import ApprovalResult, CompleteWork, LeaseWork, LeaseWorkReply
+from broker.wire.monitoring.notifications import SendTestNotification
+from broker.wire.monitoring.sharing import ShareSettings
+from broker.wire.people.operator_names import format_operator
+from broker.wire.processes.watchdog import RestartProcess
+from broker.wire.processes.work import ApprovalResult, CompleteWork, LeaseWork, LeaseWorkReply
 from tests.support.mesh.in_process_broker import (
     InProcessBroker,
     get_issued_certificate,

@@ -23,21 +23,19 @@ from broker.common.errors import (
 )
 from broker.common.units import UnixSeconds
 from broker.server.holders.enrollment.name_conflicts import REPLACES_MEMBER
-from broker.wire.approval import ApprovalListView, ApprovalView, DecideApproval, ListApprovals
 from broker.wire.base import Ack
+from broker.wire.cluster.failover import NominateStandby
 from broker.wire.codec import decode_journal_record
-from broker.wire.enrollment import (
+from broker.wire.events import BundleChanged
+from broker.wire.hosts.approval import ApprovalListView, ApprovalView, DecideApproval, ListApprovals
+from broker.wire.hosts.enrollment import (
     CreateInvite,
     InviteView,
     JoinAnswer,
     PollPendingJoinRequest,
     RevokeInvite,
 )
-from broker.wire.events import BundleChanged
-from broker.wire.facts import AnyFact, InviteCreated, MemberRevoked, PolicyChanged
-from broker.wire.failover import NominateStandby
-from broker.wire.ids import Service
-from broker.wire.roster import (
+from broker.wire.hosts.roster import (
     LeaveMesh,
     ReinstateMember,
     RevocationAnswer,
@@ -45,6 +43,8 @@ from broker.wire.roster import (
     WhoAmI,
     WhoAmIAnswer,
 )
+from broker.wire.ids import Service
+from broker.wire.journal.facts import AnyFact, InviteCreated, MemberRevoked, PolicyChanged
 from tests.support.ledger.ledger_helpers import list_revoked
 from tests.support.mesh.in_process_broker import (
     InProcessBroker,

@@ -9,10 +9,12 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from broker.common import errors
-from broker.wire.access import ListOwners, OwnerChange, OwnersView, SetOwner
-from broker.wire.approval import ApprovalView, DecideApproval
+from broker.wire.authority.policy import PolicyPatch, PolicyView, SetPolicy
+from broker.wire.authority.rollover import FinishRollover, RolloverView
 from broker.wire.base import Ack
-from broker.wire.enrollment import (
+from broker.wire.cluster.failover import ListMergeConflictReviews, MergeConflictListView
+from broker.wire.hosts.approval import ApprovalView, DecideApproval
+from broker.wire.hosts.enrollment import (
     CreateInvite,
     InviteListView,
     InviteRevocation,
@@ -23,13 +25,11 @@ from broker.wire.enrollment import (
     RevokeInvite,
     RevokeInviteWithMembers,
 )
-from broker.wire.fact_levels import REPORTERS_LEVEL, SSH_LEVEL
-from broker.wire.failover import ListMergeConflictReviews, MergeConflictListView
+from broker.wire.hosts.roster import GetMember, MemberView, RevocationAnswer, RevokeMember
 from broker.wire.ids import Service
+from broker.wire.journal.fact_levels import REPORTERS_LEVEL, SSH_LEVEL
 from broker.wire.node import GetStatus, StatusView
-from broker.wire.policy import PolicyPatch, PolicyView, SetPolicy
-from broker.wire.rollover import FinishRollover, RolloverView
-from broker.wire.roster import GetMember, MemberView, RevocationAnswer, RevokeMember
+from broker.wire.people.access import ListOwners, OwnerChange, OwnersView, SetOwner
 from tests.support.mesh.backup_helpers import (
     restore_node_from_backup,
     run_until_restored_node_is_primary,

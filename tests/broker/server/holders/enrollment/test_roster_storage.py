@@ -8,8 +8,8 @@ import pytest
 from broker.common.errors import LedgerDamagedError, MeshExistsError
 from broker.server.ledger.ledger import Ledger
 from broker.server.subcommands.create import create_mesh
+from broker.wire.hosts.roster import HeartbeatAnswer
 from broker.wire.ids import Service
-from broker.wire.roster import HeartbeatAnswer
 from tests.support.ledger.ledger_helpers import sqlite_connection
 from tests.support.mesh.failover_helpers import MakeMesh
 from tests.support.mesh.heartbeats import make_heartbeat_request

@@ -21,17 +21,17 @@ from broker.server.authority.keys.enrollment_secret import get_totp_enrollment_s
 from broker.server.authority.keys.state import PendingTOTPRotation
 from broker.server.ledger.ledger import Ledger
 from broker.server.rules.pki.totp import decrypt_totp_secret, encrypt_totp_secret
-from broker.wire.authority import CAInfoView, LockAuthority, UnlockAuthority
+from broker.wire.authority.ca import CAInfoView, LockAuthority, UnlockAuthority
 from broker.wire.base import ErrorReply
-from broker.wire.enrollment import (
+from broker.wire.hosts.enrollment import (
     EnrollmentView,
     FinishTOTPRotation,
     JoinAnswer,
     StartTOTPRotation,
     TOTPRotationView,
 )
-from broker.wire.facts import TOTPRotated
 from broker.wire.ids import Service
+from broker.wire.journal.facts import TOTPRotated
 from tests.support.mesh.in_process_broker import (
     PASSPHRASE,
     InProcessBroker,

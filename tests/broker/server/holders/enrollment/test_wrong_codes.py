@@ -3,14 +3,14 @@
 import pytest
 
 from broker.common.errors import BusyError
-from broker.server.ledger.superseded_rows import find_superseded_rows
-from broker.wire.approval import ApprovalView, DecideApproval
-from broker.wire.enrollment import (
+from broker.server.ledger.journal.superseded_rows import find_superseded_rows
+from broker.wire.hosts.approval import ApprovalView, DecideApproval
+from broker.wire.hosts.enrollment import (
     JoinAnswer,
     PollPendingJoinRequest,
 )
-from broker.wire.fact_levels import BASE_LEVEL, OWNERS_LEVEL
 from broker.wire.ids import Service
+from broker.wire.journal.fact_levels import BASE_LEVEL, OWNERS_LEVEL
 from tests.support.mesh import backup_helpers, notification_helpers
 from tests.support.mesh.failover_helpers import stop_primary_and_await_failover
 from tests.support.mesh.fork import Fork

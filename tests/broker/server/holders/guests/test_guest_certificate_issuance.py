@@ -29,16 +29,16 @@ from broker.server.ledger.rows import GuestRow
 from broker.server.rules.pki.cross_sign import find_earliest_not_after
 from broker.server.rules.pki.csr import parse_csr
 from broker.wire.base import Ack
-from broker.wire.enrollment import (
+from broker.wire.certificates.guests import RevokeGuest
+from broker.wire.hosts.enrollment import (
     CACertificatesAndCRLsReply,
     CreateInvite,
     GetCACertificatesAndCRLs,
     InviteView,
     IssuedCertificateChain,
 )
-from broker.wire.guests import RevokeGuest
+from broker.wire.hosts.roster import WhoAmI, WhoAmIAnswer
 from broker.wire.ids import Service
-from broker.wire.roster import WhoAmI, WhoAmIAnswer
 from tests.support.mesh.cross_signing_helpers import (
     cross_sign_with_external_root,
     install_cross_certificates,

@@ -5,14 +5,7 @@ import pytest
 from broker.common.errors import ConflictError, NotFoundError
 from broker.server.cluster.replication.reviews import REVIEWS_MAX
 from broker.wire.base import Ack
-from broker.wire.events import BundleChanged
-from broker.wire.facts import MergeConflict
-from broker.wire.failover import (
-    CloseMergeConflictReview,
-    ListMergeConflictReviews,
-    MergeConflictListView,
-)
-from broker.wire.guests import (
+from broker.wire.certificates.guests import (
     ChangeGuestNames,
     GetGuest,
     GuestCertificateIssued,
@@ -23,7 +16,14 @@ from broker.wire.guests import (
     ListGuests,
     RevokeGuest,
 )
+from broker.wire.cluster.failover import (
+    CloseMergeConflictReview,
+    ListMergeConflictReviews,
+    MergeConflictListView,
+)
+from broker.wire.events import BundleChanged
 from broker.wire.ids import Service
+from broker.wire.journal.facts import MergeConflict
 from tests.support.mesh.failover_helpers import MakeMesh
 from tests.support.mesh.in_process_broker import InProcessBroker, make_csr
 from tests.support.mesh.in_process_mesh import InProcessMesh

@@ -17,12 +17,11 @@ from broker.common.certfiles.chain_check import NO_INTERMEDIATE
 from broker.common.clock import wall_clock_s
 from broker.common.errors import ConflictError, MalformedMessageError, NotFoundError
 from broker.common.host import tls_probe
-from broker.server.ledger.superseded_rows import find_superseded_rows
+from broker.server.ledger.journal.superseded_rows import find_superseded_rows
 from broker.server.rules.pki.csr import parse_csr
 from broker.server.rules.pki.profile import GuestProfile
 from broker.wire.base import Ack
-from broker.wire.fact_levels import GUESTS_LEVEL, SSH_LEVEL
-from broker.wire.guests import (
+from broker.wire.certificates.guests import (
     ChangeGuestProbes,
     CheckGuestProbes,
     GetGuest,
@@ -32,8 +31,9 @@ from broker.wire.guests import (
     RevokeGuest,
 )
 from broker.wire.ids import Service
+from broker.wire.journal.fact_levels import GUESTS_LEVEL, SSH_LEVEL
 from broker.wire.node import GetStatus, StatusView
-from broker.wire.work import (
+from broker.wire.processes.work import (
     CompleteWork,
     GuestProbeResult,
     LeaseWork,

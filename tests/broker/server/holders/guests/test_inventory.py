@@ -24,11 +24,9 @@ from broker.server.engine.core.caller import Caller
 from broker.server.holders.guests.grants import NewGuestParams, create_guest
 from broker.server.holders.guests.issue import GuestCertificateParams, issue_guest_certificate
 from broker.server.rules.pki.csr import parse_csr
-from broker.wire.acme import ACMEOrderView, FinalizeACMEOrder, RevokeACMECertificate
 from broker.wire.base import Ack
-from broker.wire.enrollment import CreateInvite, InviteView, IssuedCertificateChain, JoinAnswer
-from broker.wire.fact_levels import GUESTS_LEVEL
-from broker.wire.guests import (
+from broker.wire.certificates.acme import ACMEOrderView, FinalizeACMEOrder, RevokeACMECertificate
+from broker.wire.certificates.guests import (
     AuthorizeServiceCertificate,
     GuestsView,
     GuestView,
@@ -36,10 +34,17 @@ from broker.wire.guests import (
     ListGuests,
     RevokeGuest,
 )
+from broker.wire.certificates.inventory import CertificatesView, ListCertificates
+from broker.wire.hosts.enrollment import (
+    CreateInvite,
+    InviteView,
+    IssuedCertificateChain,
+    JoinAnswer,
+)
+from broker.wire.hosts.renewal import RenewalAnswer
+from broker.wire.hosts.roster import GetTrustBundle, TrustBundleReply
 from broker.wire.ids import Service
-from broker.wire.inventory import CertificatesView, ListCertificates
-from broker.wire.renewal import RenewalAnswer
-from broker.wire.roster import GetTrustBundle, TrustBundleReply
+from broker.wire.journal.fact_levels import GUESTS_LEVEL
 from tests.support.acme.challenge_helpers import (
     BrokerACMEAccountClient,
     create_guest_eab_credentials,

@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 
 from broker.common.errors import ForbiddenError, NameNotAllowedError
-from broker.wire.acme import CreateGuestEABCredentials, GuestEABCredentials
 from broker.wire.base import Ack
-from broker.wire.facts import GuestCreated
-from broker.wire.guests import RevokeGuest
+from broker.wire.certificates.acme import CreateGuestEABCredentials, GuestEABCredentials
+from broker.wire.certificates.guests import RevokeGuest
+from broker.wire.cluster.mdns_name import build_mdns_service_label
 from broker.wire.ids import Service
-from broker.wire.mdns_name import build_mdns_service_label
+from broker.wire.journal.facts import GuestCreated
 from tests.support.mesh.guest_helpers import (
     allow_wildcards,
     change_guest,

@@ -13,16 +13,16 @@ from broker.common.errors import (
     ThrottledError,
 )
 from broker.server.authority.names.issuance_quota import ISSUANCE_QUOTA
-from broker.wire.guests import (
+from broker.wire.authority.policy import PolicyPatch, PolicyView, SetPolicy
+from broker.wire.certificates.guests import (
     AuthorizeServiceCertificate,
     ChangeGuestNames,
     GuestView,
     IssueServiceCertificate,
 )
+from broker.wire.hosts.renewal import RenewalAnswer
+from broker.wire.hosts.roster import RevocationAnswer, RevokeMember
 from broker.wire.ids import Service
-from broker.wire.policy import PolicyPatch, PolicyView, SetPolicy
-from broker.wire.renewal import RenewalAnswer
-from broker.wire.roster import RevocationAnswer, RevokeMember
 from tests.support.ledger.ledger_helpers import list_revoked
 from tests.support.mesh.failover_helpers import MakeMesh
 from tests.support.mesh.in_process_broker import make_csr

@@ -21,16 +21,9 @@ from broker.common.errors import (
 )
 from broker.server.holders.enrollment.approval_limits import PENDING_PER_SOURCE_MAX
 from broker.server.holders.guests.service_requests import REQUEST_QUOTA
-from broker.wire.approval import (
-    ApprovalListView,
-    ApprovalView,
-    DecideApproval,
-    JoinApprovalRequest,
-    ListApprovals,
-)
 from broker.wire.base import Ack
-from broker.wire.deployments import DeploymentReport, DeploymentsView, ListDeployments
-from broker.wire.guests import (
+from broker.wire.certificates.deployments import DeploymentReport, DeploymentsView, ListDeployments
+from broker.wire.certificates.guests import (
     AuthorizeServiceCertificate,
     ChangeGuestNames,
     GetGuest,
@@ -41,11 +34,18 @@ from broker.wire.guests import (
     RevokeGuest,
     ServiceReleased,
 )
+from broker.wire.hosts.approval import (
+    ApprovalListView,
+    ApprovalView,
+    DecideApproval,
+    JoinApprovalRequest,
+    ListApprovals,
+)
+from broker.wire.hosts.renewal import RenewalAnswer
+from broker.wire.hosts.roster import RevocationAnswer, RevokeMember
 from broker.wire.ids import Service
 from broker.wire.node import GetStatus, StatusView
-from broker.wire.renewal import RenewalAnswer
-from broker.wire.roster import RevocationAnswer, RevokeMember
-from broker.wire.work import ApprovalResult, CompleteWork, LeaseWork, LeaseWorkReply
+from broker.wire.processes.work import ApprovalResult, CompleteWork, LeaseWork, LeaseWorkReply
 from tests.support.mesh.failover_helpers import (
     MakeMesh,
     get_journal_event_names,

@@ -15,15 +15,15 @@ from broker.common.errors import (
 from broker.server.authority.names import shared_names
 from broker.server.authority.names.issuance_quota import ISSUANCE_QUOTA
 from broker.server.cluster.replication.reviews import describe_merge_conflict_review
-from broker.wire import guests as wire
-from broker.wire.approval import ApprovalListView, ApprovalView, DecideApproval, ListApprovals
-from broker.wire.authority import CAInfoView, LockAuthority
+from broker.wire.authority.ca import CAInfoView, LockAuthority
 from broker.wire.base import Ack
-from broker.wire.fact_levels import LOGIN_LEVEL
-from broker.wire.failover import NominateStandby
+from broker.wire.certificates import guests as wire
+from broker.wire.cluster.failover import NominateStandby
+from broker.wire.hosts.approval import ApprovalListView, ApprovalView, DecideApproval, ListApprovals
+from broker.wire.hosts.renewal import RenewalAnswer
+from broker.wire.hosts.roster import MemberView, RenameMember
 from broker.wire.ids import Service
-from broker.wire.renewal import RenewalAnswer
-from broker.wire.roster import MemberView, RenameMember
+from broker.wire.journal.fact_levels import LOGIN_LEVEL
 from tests.support.mesh.backup_helpers import take_backup
 from tests.support.mesh.failover_helpers import stop_primary_and_await_failover
 from tests.support.mesh.in_process_broker import make_csr

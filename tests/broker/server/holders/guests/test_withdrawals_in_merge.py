@@ -7,9 +7,9 @@ import pytest
 
 from broker.common.errors import CSRRejectedError, RevokedError
 from broker.server.authority.revocation.kinds import KINDS, find_name_removals_already_in_journal
-from broker.wire.acme import ACMEAccount, DeactivateACMEAccount
 from broker.wire.base import Ack
-from broker.wire.guests import RevokeGuest
+from broker.wire.certificates.acme import ACMEAccount, DeactivateACMEAccount
+from broker.wire.certificates.guests import RevokeGuest
 from broker.wire.ids import Service
 from tests.support.acme.challenge_helpers import (
     APPS,

@@ -10,16 +10,16 @@ from broker.common.clock import wall_clock_s
 from broker.common.errors import ConflictError, ForbiddenError, NotAMemberError, WithheldError
 from broker.server.holders.guests.expiry import find_overdue_guests
 from broker.server.holders.ssh.health import list_active_ssh_certificates
-from broker.server.ledger.inventory import LOGIN_KINDS, CertificateFilter
-from broker.wire import login as wire
-from broker.wire.acme import HandleRelayedACMERequest, RelayedACMEReply
-from broker.wire.enforcement import AccessView, ListAccess
-from broker.wire.fact_levels import LOGIN_LEVEL, SSH_LEVEL
-from broker.wire.failover import PromoteNode, PromotionAnswer
+from broker.server.ledger.queries.inventory import LOGIN_KINDS, CertificateFilter
+from broker.wire.certificates.acme import HandleRelayedACMERequest, RelayedACMEReply
+from broker.wire.cluster.failover import PromoteNode, PromotionAnswer
 from broker.wire.ids import Service
+from broker.wire.journal.fact_levels import LOGIN_LEVEL, SSH_LEVEL
 from broker.wire.node import GetStatus, StatusView
+from broker.wire.people import login as wire
+from broker.wire.people.ssh import ListSSHCertificates, SSHCertificatesView
 from broker.wire.reasons import Reason
-from broker.wire.ssh import ListSSHCertificates, SSHCertificatesView
+from broker.wire.revocation.enforcement import AccessView, ListAccess
 from tests.support.errors import has_reason
 from tests.support.ledger.trimming_helpers import trim_all_old_rows
 from tests.support.login.helpers import (

@@ -12,15 +12,15 @@ from broker.cli.api.client import APIClient
 from broker.common.errors import BadCredentialError, UnavailableError
 from broker.server.rules.pki.authority import compute_sha256_fingerprint
 from broker.wire.console_api import DashboardLoginLink, OpenDashboardSessionBody
-from broker.wire.dashboard import (
+from broker.wire.ids import Service
+from broker.wire.people.dashboard import (
     AuthenticateDashboardCertificate,
     DashboardAccess,
     DashboardGrants,
     GrantDashboardAccess,
 )
-from broker.wire.ids import Service
-from broker.wire.login import RoleRule
-from broker.wire.ssh_trust import AllowedRole, SSHHostReport
+from broker.wire.people.login import RoleRule
+from broker.wire.people.ssh_trust import AllowedRole, SSHHostReport
 from tests.support.cli.real_console import running_console
 from tests.support.login.helpers import ALICE, BOB, block, enable, sign_in, sign_in_for_tls
 from tests.support.mesh.failover_helpers import MakeMesh

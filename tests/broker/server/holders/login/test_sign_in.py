@@ -9,12 +9,12 @@ from broker.common.clock import wall_clock_s
 from broker.common.errors import ConflictError, ForbiddenError, NameNotAllowedError, NotFoundError
 from broker.server.holders.login import sign_in as sign_in_handler
 from broker.server.rules.policy.names import validate_joining_host_name
-from broker.wire import login as wire
-from broker.wire.guests import GuestsView, ListGuests
+from broker.wire.certificates.guests import GuestsView, ListGuests
+from broker.wire.certificates.inventory import CertificateRevocation, RevokeCertificate
 from broker.wire.ids import Service
-from broker.wire.inventory import CertificateRevocation, RevokeCertificate
+from broker.wire.people import login as wire
+from broker.wire.people.ssh_trust import UNCHECKED, AllowedRole, SSHHostReport
 from broker.wire.reasons import Reason
-from broker.wire.ssh_trust import UNCHECKED, AllowedRole, SSHHostReport
 from tests.support.errors import has_reason
 from tests.support.login.helpers import (
     ALICE,

@@ -17,8 +17,8 @@ from joserfc import jwk, jws
 from broker.common.clock import wall_clock_s
 from broker.common.errors import BadCredentialError
 from broker.server.holders.login.sign_in import TOKEN_REUSED
-from broker.wire import login as wire
 from broker.wire.ids import Service
+from broker.wire.people import login as wire
 from tests.support.login.helpers import enable, let_time_pass
 from tests.support.login.servers import FakeProvider, LoginServer, serve_fake_provider, serve_login
 from tests.support.mesh.failover_helpers import MakeMesh

@@ -11,7 +11,7 @@ from cryptography import x509
 
 from broker.cli.commands import acme
 from broker.cli.root_command import root
-from broker.wire.login import REDIRECT_URI
+from broker.wire.people.login import REDIRECT_URI
 from tests.support.cli.real_console import running_console
 from tests.support.login.helpers import ALICE, let_time_pass, list_people
 from tests.support.login.programs import open_laptop

@@ -17,7 +17,7 @@ import pytest
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from broker.wire import ssh_formats
+from broker.wire.people import ssh_formats
 from tests.support.lab.hosts import lab_skip_reason
 from tests.support.login.helpers import ALICE, block, enable, let_time_pass
 from tests.support.login.programs import Laptop, open_laptop, run_provider

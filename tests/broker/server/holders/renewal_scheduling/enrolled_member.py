@@ -3,7 +3,12 @@
 import hashlib
 import secrets
 
-from broker.wire.enrollment import CreateInvite, InviteView, IssuedCertificateChain, JoinAnswer
+from broker.wire.hosts.enrollment import (
+    CreateInvite,
+    InviteView,
+    IssuedCertificateChain,
+    JoinAnswer,
+)
 from broker.wire.ids import Service
 from tests.support.mesh.in_process_broker import (
     InProcessBroker,

@@ -9,10 +9,15 @@ from broker.common.clock import wall_clock_s
 from broker.common.units import UnixSeconds
 from broker.server.periodic import PeriodicTasks
 from broker.wire.base import Ack
+from broker.wire.hosts.renewal import (
+    ForceRenewal,
+    RenewalAnswer,
+    RenewWithLease,
+    ReportOwnCertificate,
+)
 from broker.wire.ids import ServedState, Service
 from broker.wire.node import GetStatus, StatusView
-from broker.wire.renewal import ForceRenewal, RenewalAnswer, RenewWithLease, ReportOwnCertificate
-from broker.wire.work import (
+from broker.wire.processes.work import (
     CompleteWork,
     InstallResult,
     LeaseWork,

@@ -4,8 +4,8 @@ import msgspec
 import pytest
 
 from broker.common.errors import NotFoundError
+from broker.wire.hosts.roster import GetMember, MemberView, RevocationAnswer, RevokeMember
 from broker.wire.ids import Service
-from broker.wire.roster import GetMember, MemberView, RevocationAnswer, RevokeMember
 from tests.support.mesh.failover_helpers import MakeMesh, stop_primary_and_await_failover
 from tests.support.mesh.in_process_mesh import InProcessMesh
 from tests.support.mesh.served_certificate_helpers import (

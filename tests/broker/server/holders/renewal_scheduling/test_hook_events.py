@@ -13,10 +13,10 @@ from broker.server.engine.node.membership import write_membership
 from broker.server.holders.renewal_scheduling.hook_events import ATTEMPTS_MAX, detect_hook_events
 from broker.server.rules.pki.crl import sign_crl
 from broker.wire.base import Ack
-from broker.wire.enrollment import CRLInstalled, InstallCRL
 from broker.wire.events import WorkAvailable
+from broker.wire.hosts.enrollment import CRLInstalled, InstallCRL
 from broker.wire.ids import Service
-from broker.wire.work import (
+from broker.wire.processes.work import (
     CompleteWork,
     InstallResult,
     Lease,

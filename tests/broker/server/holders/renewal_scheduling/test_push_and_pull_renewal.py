@@ -18,14 +18,10 @@ from broker.common.errors import (
     UnavailableError,
 )
 from broker.common.units import Millis, UnixSeconds
-from broker.wire.audit import AuditView, ListAudit
 from broker.wire.base import Ack, ErrorReply
+from broker.wire.cluster.audit import AuditView, ListAudit
 from broker.wire.events import CertificateChanged, WorkAvailable
-from broker.wire.ids import Service
-from broker.wire.liveness import WorkerHeartbeat, WorkerHeartbeatReply
-from broker.wire.node import GetStatus, StatusView
-from broker.wire.reasons import Reason
-from broker.wire.renewal import (
+from broker.wire.hosts.renewal import (
     CertificateInstallReply,
     ForceRenewal,
     HookTestReply,
@@ -39,14 +35,17 @@ from broker.wire.renewal import (
     StartHookTest,
     StartRekey,
 )
-from broker.wire.roster import (
+from broker.wire.hosts.roster import (
     AuthenticatedPeer,
     RevocationAnswer,
     RevokeMember,
     WhoAmI,
     WhoAmIAnswer,
 )
-from broker.wire.work import (
+from broker.wire.ids import Service
+from broker.wire.node import GetStatus, StatusView
+from broker.wire.processes.liveness import WorkerHeartbeat, WorkerHeartbeatReply
+from broker.wire.processes.work import (
     CompleteWork,
     DryRunHook,
     DryRunHookResult,
@@ -60,6 +59,7 @@ from broker.wire.work import (
     RenewOwnCertificate,
     WorkFailed,
 )
+from broker.wire.reasons import Reason
 from tests.broker.server.holders.renewal_scheduling.enrolled_member import enroll_member_by_invite
 from tests.support.errors import has_reason
 from tests.support.mesh.in_process_broker import (

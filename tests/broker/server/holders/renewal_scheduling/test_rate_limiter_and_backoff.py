@@ -17,7 +17,7 @@ from broker.server.rules.policy.renewal_schedule import (
     RenewalRateLimiter,
     compute_issuance_cooldown_left_ms,
 )
-from broker.wire.policy import Policy
+from broker.wire.authority.policy import Policy
 
 MINUTE_MS = 60_000
 

@@ -18,19 +18,19 @@ from broker.common.errors import (
     RenewalNotDueError,
     RevokedError,
 )
-from broker.wire.audit import AuditView, ListAudit
+from broker.wire.authority.policy import PolicyPatch, PolicyView, SetPolicy
 from broker.wire.base import Ack
-from broker.wire.ids import Service
-from broker.wire.policy import PolicyPatch, PolicyView, SetPolicy
-from broker.wire.reasons import Reason
-from broker.wire.renewal import RenewExpiredCertificate, ReportInstalledCertificate
-from broker.wire.roster import (
+from broker.wire.cluster.audit import AuditView, ListAudit
+from broker.wire.hosts.renewal import RenewExpiredCertificate, ReportInstalledCertificate
+from broker.wire.hosts.roster import (
     LeaveMesh,
     MemberView,
     RenameMember,
     RevocationAnswer,
     RevokeMember,
 )
+from broker.wire.ids import Service
+from broker.wire.reasons import Reason
 from tests.support.errors import has_reason
 from tests.support.mesh.in_process_broker import InProcessBroker, make_csr, peer_from_certificate
 from tests.support.mesh.in_process_mesh import FakeClock, install_fake_clock

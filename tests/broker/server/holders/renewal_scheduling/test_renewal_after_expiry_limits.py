@@ -18,14 +18,14 @@ from broker.common.errors import (
 from broker.common.runtime.log_events import EventName
 from broker.common.units import UnixSeconds
 from broker.server.rules.pki.authority import compute_sha256_fingerprint
-from broker.wire.audit import AuditView, ListAudit
-from broker.wire.authority import CAInfoView, LockAuthority
+from broker.wire.authority.ca import CAInfoView, LockAuthority
+from broker.wire.authority.policy import PolicyPatch, PolicyView, SetPolicy
 from broker.wire.base import Ack
+from broker.wire.cluster.audit import AuditView, ListAudit
+from broker.wire.hosts.renewal import RenewalAnswer, RenewExpiredCertificate, ReportOwnCertificate
 from broker.wire.ids import Service
 from broker.wire.node import GetStatus, StatusView
-from broker.wire.policy import PolicyPatch, PolicyView, SetPolicy
-from broker.wire.renewal import RenewalAnswer, RenewExpiredCertificate, ReportOwnCertificate
-from broker.wire.work import (
+from broker.wire.processes.work import (
     CompleteWork,
     GenerateKeyAndCSR,
     LeaseWork,

@@ -18,10 +18,10 @@ from broker.server.engine.host_reports.presence import MemberPresence
 from broker.server.engine.processes.leases import LEASE_MS_MAX
 from broker.wire.base import Ack
 from broker.wire.events import WorkAvailable
+from broker.wire.hosts.renewal import ForceRenewal, ReportOwnCertificate, StartRekey
+from broker.wire.hosts.roster import AuthenticatedPeer
 from broker.wire.ids import Service
-from broker.wire.renewal import ForceRenewal, ReportOwnCertificate, StartRekey
-from broker.wire.roster import AuthenticatedPeer
-from broker.wire.work import (
+from broker.wire.processes.work import (
     ExtendLease,
     GenerateKeyAndCSR,
     LeaseWork,

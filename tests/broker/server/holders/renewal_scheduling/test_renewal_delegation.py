@@ -31,16 +31,21 @@ from broker.server.rules.pki.signed_statements import (
     sign_renewal_authorization,
 )
 from broker.wire.base import ErrorReply
-from broker.wire.ids import Service
-from broker.wire.reasons import Reason
-from broker.wire.renewal import StartCertificateInstall, StartRekey
-from broker.wire.roster import RevocationAnswer, RevokeMember
-from broker.wire.signed_statements import (
+from broker.wire.cluster.signed_statements import (
     MemberNameStatement,
     RenewalAuthorization,
     SignedRenewalAuthorization,
 )
-from broker.wire.work import GenerateKeyAndCSR, InstallCertificate, LeaseWork, LeaseWorkReply
+from broker.wire.hosts.renewal import StartCertificateInstall, StartRekey
+from broker.wire.hosts.roster import RevocationAnswer, RevokeMember
+from broker.wire.ids import Service
+from broker.wire.processes.work import (
+    GenerateKeyAndCSR,
+    InstallCertificate,
+    LeaseWork,
+    LeaseWorkReply,
+)
+from broker.wire.reasons import Reason
 from tests.support.mesh.failover_helpers import MakeMesh, stop_primary_and_await_failover
 from tests.support.mesh.in_process_broker import InProcessBroker
 from tests.support.mesh.in_process_mesh import InProcessMesh

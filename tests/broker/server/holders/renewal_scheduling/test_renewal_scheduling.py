@@ -11,10 +11,16 @@ from broker.common.units import UnixSeconds
 from broker.server.engine.node.logic.certificate import LocalCertificateState
 from broker.server.rules.policy.renewal_schedule import compute_renewal_due_time
 from broker.wire.base import Ack
+from broker.wire.hosts.renewal import RenewalAnswer, RenewWithLease, ReportInstalledCertificate
+from broker.wire.hosts.roster import GetMember, HeartbeatAnswer, MemberView
 from broker.wire.ids import Service
-from broker.wire.renewal import RenewalAnswer, RenewWithLease, ReportInstalledCertificate
-from broker.wire.roster import GetMember, HeartbeatAnswer, MemberView
-from broker.wire.work import CompleteWork, InstallResult, LeaseWork, LeaseWorkReply, RenewMember
+from broker.wire.processes.work import (
+    CompleteWork,
+    InstallResult,
+    LeaseWork,
+    LeaseWorkReply,
+    RenewMember,
+)
 from tests.support.mesh.failover_helpers import MakeMesh
 from tests.support.mesh.in_process_broker import make_csr, peer_from_certificate
 from tests.support.mesh.renewal_harness import (

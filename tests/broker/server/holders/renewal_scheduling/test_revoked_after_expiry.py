@@ -9,12 +9,12 @@ import pytest
 from broker.common.clock import wall_clock_s
 from broker.common.errors import CertificateExpiredError, NotAMemberError, RevokedError
 from broker.common.units import DAY_S
+from broker.wire.authority.policy import PolicyPatch
 from broker.wire.base import Ack
+from broker.wire.certificates.inventory import CertificateRevocation, RevokeCertificate
+from broker.wire.hosts.renewal import ReportInstalledCertificate
+from broker.wire.hosts.roster import RevocationAnswer, RevokeMember
 from broker.wire.ids import Service
-from broker.wire.inventory import CertificateRevocation, RevokeCertificate
-from broker.wire.policy import PolicyPatch
-from broker.wire.renewal import ReportInstalledCertificate
-from broker.wire.roster import RevocationAnswer, RevokeMember
 from tests.support.mesh.backup_helpers import take_backup
 from tests.support.mesh.in_process_broker import peer_from_certificate
 from tests.support.mesh.in_process_mesh import install_fake_clock

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from broker.common.clock import wall_clock_s
+from broker.wire.hosts.roster import RevocationAnswer, RevokeMember
 from broker.wire.ids import Service
-from broker.wire.roster import RevocationAnswer, RevokeMember
 from tests.support.ledger.ledger_helpers import list_revoked
 from tests.support.mesh.renewal_harness import RenewalHarness, open_renewal_harness
 from tests.support.mesh.simulated_fleet import (

@@ -9,9 +9,9 @@ from broker.server.engine.processes.state import AwaitedWorkerTask
 from broker.server.holders.renewal_scheduling.due_renewals import SCAN_PAGE_SIZE
 from broker.server.ledger.ledger import Ledger
 from broker.wire.base import Ack
+from broker.wire.hosts.renewal import ReportOwnCertificate
 from broker.wire.ids import Service
-from broker.wire.renewal import ReportOwnCertificate
-from broker.wire.work import (
+from broker.wire.processes.work import (
     GenerateKeyAndCSR,
     LeaseWork,
     LeaseWorkReply,

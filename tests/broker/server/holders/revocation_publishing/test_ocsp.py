@@ -12,10 +12,10 @@ from msgspec.structs import replace
 
 from broker.common.settings.sections import OCSPSettings
 from broker.server.authority.signing import crl
-from broker.wire.enrollment import IssuedCertificateChain
-from broker.wire.failover import PromoteNode, PromotionAnswer, StepDown, StepDownAnswer
+from broker.wire.cluster.failover import PromoteNode, PromotionAnswer, StepDown, StepDownAnswer
+from broker.wire.hosts.enrollment import IssuedCertificateChain
 from broker.wire.ids import Service
-from broker.wire.ocsp import OCSPReply
+from broker.wire.revocation.ocsp import OCSPReply
 from tests.support.mesh import backup_helpers, rollover_steps
 from tests.support.mesh.crl_helpers import request_crl_test_certificates
 from tests.support.mesh.guest_helpers import revoke

@@ -4,8 +4,8 @@ from broker.common.clock import boottime_ms, wall_clock_s
 from broker.server.engine.core.caller import Tick
 from broker.server.holders.revocation_publishing import lagging_hosts
 from broker.wire.base import Reply
+from broker.wire.hosts.roster import RevokeMember
 from broker.wire.ids import Service
-from broker.wire.roster import RevokeMember
 
 
 def test_hosts_are_checked_in_pages_and_named_until_they_catch_up(make_mesh, monkeypatch):

@@ -13,17 +13,17 @@ from broker.server.rules.failover_election.clone_detection import (
     RESTART_GRACE_MS,
 )
 from broker.wire.base import Ack
-from broker.wire.ids import Service
-from broker.wire.node import GetStatus, StatusView
-from broker.wire.renewal import ForceRenewal
-from broker.wire.roster import (
+from broker.wire.hosts.renewal import ForceRenewal
+from broker.wire.hosts.roster import (
     GetHeartbeatPlan,
     HeartbeatAnswer,
     HeartbeatPlan,
     RecordHeartbeat,
     ReportHeartbeatReply,
 )
-from broker.wire.work import LeaseWork, LeaseWorkReply
+from broker.wire.ids import Service
+from broker.wire.node import GetStatus, StatusView
+from broker.wire.processes.work import LeaseWork, LeaseWorkReply
 from tests.support.mesh.clones import start_cloned_node
 from tests.support.mesh.in_process_mesh import InProcessMesh, InProcessNode
 from tests.support.mesh.notification_helpers import list_notified_events, mesh_with_notifications

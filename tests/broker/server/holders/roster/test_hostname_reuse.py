@@ -9,27 +9,25 @@ from msgspec.structs import replace
 
 from broker.common.errors import NotAMemberError, RevokedError
 from broker.server.rules.pki.authority import der_to_pem
+from broker.wire.authority.key_slots import FetchKeyShare
 from broker.wire.base import Ack, Reply
-from broker.wire.enrollment import CACertificatesAndCRLsReply, GetCACertificatesAndCRLs
-from broker.wire.failover import NominateStandby
-from broker.wire.failover_probes import DiscoveredMDNSService
-from broker.wire.ids import ServedState, Service
-from broker.wire.key_slots import FetchKeyShare
-from broker.wire.reasons import Reason
-from broker.wire.renewal import (
-    RenewalAnswer,
-    RenewCallerCertificate,
-    ReportInstalledCertificate,
-    StartRekey,
-)
-from broker.wire.replication import (
+from broker.wire.cluster.failover import NominateStandby
+from broker.wire.cluster.failover_probes import DiscoveredMDNSService
+from broker.wire.cluster.replication import (
     GetRosterSyncPlan,
     JournalPageReply,
     MergeUnreplicatedEntries,
     ReadJournal,
     RosterSyncPlan,
 )
-from broker.wire.roster import (
+from broker.wire.hosts.enrollment import CACertificatesAndCRLsReply, GetCACertificatesAndCRLs
+from broker.wire.hosts.renewal import (
+    RenewalAnswer,
+    RenewCallerCertificate,
+    ReportInstalledCertificate,
+    StartRekey,
+)
+from broker.wire.hosts.roster import (
     AuthenticatedPeer,
     ChangeMemberSANs,
     GetMember,
@@ -38,6 +36,8 @@ from broker.wire.roster import (
     WhoAmI,
     WhoAmIAnswer,
 )
+from broker.wire.ids import ServedState, Service
+from broker.wire.reasons import Reason
 from tests.support.errors import has_reason
 from tests.support.mesh.failover_helpers import MakeMesh, copy_crls, stop_primary_and_await_failover
 from tests.support.mesh.in_process_broker import make_csr, peer_from_certificate

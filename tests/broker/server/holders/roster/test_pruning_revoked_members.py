@@ -14,8 +14,8 @@ from broker.server.holders.roster.heartbeat import (
     prune_departed_members,
 )
 from broker.server.rules.policy.renewal_schedule import Backoff
+from broker.wire.hosts.roster import HeartbeatAnswer, RevocationAnswer, RevokeMember
 from broker.wire.ids import Service
-from broker.wire.roster import HeartbeatAnswer, RevocationAnswer, RevokeMember
 from tests.support.mesh.in_process_broker import peer_from_certificate
 from tests.support.mesh.renewal_harness import (
     RenewalHarness,

@@ -13,13 +13,11 @@ from broker.server.holders.roster.lifecycle import symlink_renamed_certificate_d
 from broker.server.rules.pki.authority import der_to_pem
 from broker.server.rules.pki.signed_statements import sign_host_name_statement
 from broker.wire.base import Ack
+from broker.wire.cluster.failover import NominateStandby
+from broker.wire.cluster.signed_statements import MemberNameStatement, SignedMemberName
 from broker.wire.events import RoleChanged, WorkAvailable
-from broker.wire.failover import NominateStandby
-from broker.wire.ids import Service
-from broker.wire.node import GetStatus, Membership, StatusView
-from broker.wire.reasons import Reason
-from broker.wire.renewal import RenewalAnswer, RenewCallerCertificate, RenewWithLease
-from broker.wire.roster import (
+from broker.wire.hosts.renewal import RenewalAnswer, RenewCallerCertificate, RenewWithLease
+from broker.wire.hosts.roster import (
     ChangeMemberSANs,
     GetMember,
     HeartbeatAnswer,
@@ -36,8 +34,10 @@ from broker.wire.roster import (
     WhoAmI,
     WhoAmIAnswer,
 )
-from broker.wire.signed_statements import MemberNameStatement, SignedMemberName
-from broker.wire.work import LeaseWork, LeaseWorkReply, RenewMember, RenewOwnCertificate
+from broker.wire.ids import Service
+from broker.wire.node import GetStatus, Membership, StatusView
+from broker.wire.processes.work import LeaseWork, LeaseWorkReply, RenewMember, RenewOwnCertificate
+from broker.wire.reasons import Reason
 from tests.support.errors import has_reason
 from tests.support.mesh.failover_helpers import MakeMesh, stop_primary_and_await_failover
 from tests.support.mesh.in_process_broker import make_csr

@@ -8,11 +8,8 @@ from broker.common.errors import ConflictError, NotFoundError, RevokedError
 from broker.server.authority.revocation.record import record_revocation
 from broker.wire.base import Ack, Reply, Request
 from broker.wire.events import BundleChanged
-from broker.wire.facts import MemberJoined, MemberRevoked
-from broker.wire.ids import Service
-from broker.wire.node import GetNode, NodeEndpoint, NodeView
-from broker.wire.renewal import RenewalAnswer, RenewCallerCertificate, StartRekey
-from broker.wire.roster import (
+from broker.wire.hosts.renewal import RenewalAnswer, RenewCallerCertificate, StartRekey
+from broker.wire.hosts.roster import (
     AuthenticatedPeer,
     GetRevocationPropagation,
     GetTrustBundle,
@@ -24,6 +21,9 @@ from broker.wire.roster import (
     WhoAmI,
     WhoAmIAnswer,
 )
+from broker.wire.ids import Service
+from broker.wire.journal.facts import MemberJoined, MemberRevoked
+from broker.wire.node import GetNode, NodeEndpoint, NodeView
 from tests.support.mesh.failover_helpers import MakeMesh
 from tests.support.mesh.guest_helpers import sign
 from tests.support.mesh.heartbeats import make_heartbeat_request

@@ -9,18 +9,23 @@ from msgspec.structs import replace
 from broker.common.errors import NotPrimaryError, RevokedError, WithheldError
 from broker.server.engine.node.state import MembershipRejection
 from broker.wire.base import Ack
-from broker.wire.failover import PromoteNode, PromotionAnswer, RemoveStandby
-from broker.wire.failover_probes import FailoverPlan, GetFailoverPlan, HelloAnswer, KeyHolderProbe
-from broker.wire.guests import AuthorizeServiceCertificate, GuestView
-from broker.wire.ids import Service
-from broker.wire.node import GetStatus, StatusView
-from broker.wire.roster import (
+from broker.wire.certificates.guests import AuthorizeServiceCertificate, GuestView
+from broker.wire.cluster.failover import PromoteNode, PromotionAnswer, RemoveStandby
+from broker.wire.cluster.failover_probes import (
+    FailoverPlan,
+    GetFailoverPlan,
+    HelloAnswer,
+    KeyHolderProbe,
+)
+from broker.wire.hosts.roster import (
     ReportMembershipRejected,
     RevocationAnswer,
     RevokeMember,
     WhoAmI,
     WhoAmIAnswer,
 )
+from broker.wire.ids import Service
+from broker.wire.node import GetStatus, StatusView
 from tests.support.mesh import backup_helpers
 from tests.support.mesh.addressed_mesh import AddressedMesh
 from tests.support.mesh.failover_helpers import stop_primary_and_await_failover

@@ -4,11 +4,11 @@ import pytest
 
 from broker.common.errors import ConflictError
 from broker.wire.base import Ack
-from broker.wire.failover import NominateStandby
+from broker.wire.cluster.failover import NominateStandby
+from broker.wire.hosts.roster import RevocationAnswer, RevokeMember
 from broker.wire.ids import Service
 from broker.wire.node import GetStatus, StatusView
-from broker.wire.roster import RevocationAnswer, RevokeMember
-from broker.wire.work import LeaseWork, LeaseWorkReply, RenewMember, RenewOwnCertificate
+from broker.wire.processes.work import LeaseWork, LeaseWorkReply, RenewMember, RenewOwnCertificate
 from tests.support.mesh.failover_helpers import stop_primary_and_await_failover
 from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.mesh.rollover_mesh import RolloverMesh

@@ -17,23 +17,34 @@ from broker.common.errors import (
 )
 from broker.server.authority.names.issuance_quota import ISSUANCE_QUOTA
 from broker.server.holders.ssh.hosts import UNEXPIRED_MAX
-from broker.server.ledger.superseded_rows import find_superseded_rows
+from broker.server.ledger.journal.superseded_rows import find_superseded_rows
 from broker.server.monitoring.health import services
+from broker.wire.authority.policy import PolicyPatch, PolicyView, SetPolicy
 from broker.wire.base import Ack
-from broker.wire.fact_levels import GUESTS_LEVEL
-from broker.wire.ids import Service
-from broker.wire.inventory import (
+from broker.wire.certificates.inventory import (
     CertificateRevocation,
     CertificatesView,
     ListCertificates,
     RevokeCertificate,
 )
+from broker.wire.hosts.roster import (
+    LeaveMesh,
+    MemberView,
+    RenameMember,
+    RevocationAnswer,
+    RevokeMember,
+)
+from broker.wire.ids import Service
+from broker.wire.journal.fact_levels import GUESTS_LEVEL
 from broker.wire.node import GetStatus, StatusView
-from broker.wire.policy import PolicyPatch, PolicyView, SetPolicy
-from broker.wire.roster import LeaveMesh, MemberView, RenameMember, RevocationAnswer, RevokeMember
-from broker.wire.ssh import CertifySSHHost, SignSSHUserKey, SSHHostCertificate, SSHUserCertificate
-from broker.wire.ssh_formats import hash_public_key
-from broker.wire.ssh_trust import SSHHostReport, SSHRevocations
+from broker.wire.people.ssh import (
+    CertifySSHHost,
+    SignSSHUserKey,
+    SSHHostCertificate,
+    SSHUserCertificate,
+)
+from broker.wire.people.ssh_formats import hash_public_key
+from broker.wire.people.ssh_trust import SSHHostReport, SSHRevocations
 from tests.support.mesh.backup_helpers import (
     restore_node_from_backup,
     run_until_restored_node_is_primary,

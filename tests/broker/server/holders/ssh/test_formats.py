@@ -13,14 +13,14 @@ from broker.common.errors import FileRejectedError
 from broker.common.host import openssh
 from broker.server.rules.pki.issuer import Issuer
 from broker.server.rules.pki.ssh import get_ssh_ca_public_key
-from broker.wire.ssh_formats import (
+from broker.wire.people.ssh_formats import (
     NO_LETTERS,
     SHORT_NAMES,
     encode_krl,
     hash_public_key,
     list_known_hosts_patterns,
 )
-from broker.wire.ssh_trust import RevokedSSHSerial, SSHAnchors, SSHRevocations
+from broker.wire.people.ssh_trust import RevokedSSHSerial, SSHAnchors, SSHRevocations
 from tests.support.mesh.ssh_helpers import make_ssh_public_key
 
 KEY = make_ssh_public_key()

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from broker.common.certfiles.ssh_proof import sign_proof, verify_proof
-from broker.wire.ssh_formats import hash_public_key
+from broker.wire.people.ssh_formats import hash_public_key
 from tests.support.services.third_party_programs import find_program_or_skip_test
 
 

@@ -8,7 +8,7 @@ import pytest
 from broker.common.errors import MeshError, NotFoundError, StorageError
 from broker.common.host import openssh
 from broker.common.host.openssh import SSHSetup
-from broker.wire.ssh_trust import SSHAnchors, SSHHostReport
+from broker.wire.people.ssh_trust import SSHAnchors, SSHHostReport
 from workers.renewal import ssh_host
 
 

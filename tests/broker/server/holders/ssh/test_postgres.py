@@ -6,10 +6,10 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from broker.common.certfiles.ssh import parse_certificate
-from broker.server.ledger.inventory import SSH_KINDS, CertificateFilter
+from broker.server.ledger.queries.inventory import SSH_KINDS, CertificateFilter
+from broker.wire.hosts.roster import RevocationAnswer, RevokeMember
 from broker.wire.ids import Service
-from broker.wire.roster import RevocationAnswer, RevokeMember
-from broker.wire.ssh import ListSSHCertificates, SSHCertificatesView
+from broker.wire.people.ssh import ListSSHCertificates, SSHCertificatesView
 from tests.support.mesh.in_process_mesh import InProcessMesh, install_fake_clock
 from tests.support.mesh.ssh_helpers import (
     certify_own_keys,

@@ -20,16 +20,16 @@ from broker.server.holders.revocation_publishing.lagging_hosts import (
     iter_enforcement_warnings,
 )
 from broker.wire.base import Reply
-from broker.wire.fact_levels import SSH_LEVEL
-from broker.wire.failover import RemoveStandby
+from broker.wire.certificates.inventory import CertificateRevocation, RevokeCertificate
+from broker.wire.cluster.failover import RemoveStandby
+from broker.wire.hosts.roster import RevocationAnswer, RevokeMember
 from broker.wire.ids import Service
-from broker.wire.inventory import CertificateRevocation, RevokeCertificate
+from broker.wire.journal.fact_levels import SSH_LEVEL
 from broker.wire.node import GetStatus, StatusView
-from broker.wire.revocation_checks import CheckingNodesView, ListCheckingNodes
-from broker.wire.roster import RevocationAnswer, RevokeMember
-from broker.wire.ssh import CertifySSHHost, GetSSHTrust, SSHHostCertificate, SSHTrustView
-from broker.wire.ssh_formats import encode_krl, format_fingerprint, hash_public_key
-from broker.wire.ssh_trust import UNCHECKED, SSHHostReport, SSHRevocations
+from broker.wire.people.ssh import CertifySSHHost, GetSSHTrust, SSHHostCertificate, SSHTrustView
+from broker.wire.people.ssh_formats import encode_krl, format_fingerprint, hash_public_key
+from broker.wire.people.ssh_trust import UNCHECKED, SSHHostReport, SSHRevocations
+from broker.wire.revocation.checks import CheckingNodesView, ListCheckingNodes
 from tests.support.mesh.backup_helpers import (
     restore_node_from_backup,
     run_until_restored_node_is_primary,

@@ -20,11 +20,11 @@ from broker.server.monitoring.health import findings
 from broker.server.monitoring.health.finding import Finding, Notice
 from broker.server.monitoring.health.rules import COMMAND_WARNINGS, ROUTINE_S, RULES, AlertAfter
 from broker.server.monitoring.notifications.storage_alert import update_storage_alert
-from broker.wire.authority import CAInfoView, LockAuthority
+from broker.wire.authority.ca import CAInfoView, LockAuthority
 from broker.wire.ids import Service
-from broker.wire.metrics import GetMetrics, Metric, MetricsView
+from broker.wire.monitoring.metrics import GetMetrics, Metric, MetricsView
+from broker.wire.monitoring.problems import Action, ProblemCode, build_problem
 from broker.wire.node import GetStatus, StatusView
-from broker.wire.problems import Action, ProblemCode, build_problem
 from tests.support.cli.real_console import InProcessRequester, running_console
 from tests.support.mesh.in_process_mesh import InProcessMesh
 from tests.support.mesh.notification_helpers import (

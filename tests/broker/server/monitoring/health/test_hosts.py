@@ -11,18 +11,18 @@ from broker.server.holders.ssh import enforcement
 from broker.server.monitoring.health import findings
 from broker.server.monitoring.health.rules import ROUTINE_S
 from broker.wire.base import Reply
-from broker.wire.deployments import DeploymentReport, DeploymentsView, ListDeployments
-from broker.wire.enforcement import AccessView, ListAccess
-from broker.wire.fact_levels import LOGIN_LEVEL
-from broker.wire.failover import StepDown
-from broker.wire.guests import AuthorizeServiceCertificate, GuestView
+from broker.wire.certificates.deployments import DeploymentReport, DeploymentsView, ListDeployments
+from broker.wire.certificates.guests import AuthorizeServiceCertificate, GuestView
+from broker.wire.cluster.failover import StepDown
+from broker.wire.hosts.roster import GetMember, RevokeMember
 from broker.wire.ids import Service
+from broker.wire.journal.fact_levels import LOGIN_LEVEL
+from broker.wire.monitoring.problems import Action, Problem, ProblemCode
 from broker.wire.node import GetStatus, StatusView
-from broker.wire.problems import Action, Problem, ProblemCode
-from broker.wire.revocation_checks import GetCheckState, ListCheckingNodes, ReportSites
-from broker.wire.roster import GetMember, RevokeMember
-from broker.wire.ssh import RevokeSSHUser
-from broker.wire.ssh_trust import UNCHECKED, SSHHostReport
+from broker.wire.people.ssh import RevokeSSHUser
+from broker.wire.people.ssh_trust import UNCHECKED, SSHHostReport
+from broker.wire.revocation.checks import GetCheckState, ListCheckingNodes, ReportSites
+from broker.wire.revocation.enforcement import AccessView, ListAccess
 from tests.support.mesh.failover_helpers import stop_primary_and_await_failover
 from tests.support.mesh.notification_helpers import (
     let_time_pass,

@@ -8,17 +8,17 @@ from broker.common.errors import ClockSkewError, NotAMemberError
 from broker.common.units import DAY_S
 from broker.server.monitoring.health.rules import ROUTINE_S
 from broker.wire.base import Reply
-from broker.wire.deployments import DeploymentReport, ListDeployments
-from broker.wire.failover_probes import KeyHolderProbe
-from broker.wire.guests import (
+from broker.wire.certificates.deployments import DeploymentReport, ListDeployments
+from broker.wire.certificates.guests import (
     AuthorizeServiceCertificate,
     IssueGuestCertificate,
     IssueServiceCertificate,
 )
+from broker.wire.cluster.failover_probes import KeyHolderProbe
+from broker.wire.hosts.roster import ListMembers
 from broker.wire.ids import Service
-from broker.wire.liveness import WorkerHeartbeat
 from broker.wire.node import GetStatus, StatusView
-from broker.wire.roster import ListMembers
+from broker.wire.processes.liveness import WorkerHeartbeat
 from tests.support.mesh.failover_helpers import get_role_report
 from tests.support.mesh.in_process_broker import make_csr
 from tests.support.mesh.notification_helpers import (

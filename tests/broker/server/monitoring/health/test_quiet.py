@@ -7,14 +7,14 @@ from broker.common.clock import wall_clock_s
 from broker.common.units import DAY_S
 from broker.server.monitoring.health.rules import ROUTINE_S
 from broker.wire.base import Reply
-from broker.wire.deployments import DeploymentReport
-from broker.wire.facts import PolicyChanged
-from broker.wire.failover import PromoteNode, StepDown
-from broker.wire.guests import AuthorizeServiceCertificate, IssueServiceCertificate
+from broker.wire.certificates.deployments import DeploymentReport
+from broker.wire.certificates.guests import AuthorizeServiceCertificate, IssueServiceCertificate
+from broker.wire.cluster.failover import PromoteNode, StepDown
+from broker.wire.hosts.roster import RevokeMember
 from broker.wire.ids import Service
+from broker.wire.journal.facts import PolicyChanged
+from broker.wire.monitoring.problems import Problem, ProblemCode
 from broker.wire.node import GetStatus, StatusView
-from broker.wire.problems import Problem, ProblemCode
-from broker.wire.roster import RevokeMember
 from tests.support.mesh.in_process_broker import make_csr
 from tests.support.mesh.notification_helpers import (
     let_time_pass,

@@ -16,8 +16,8 @@ from broker.server.monitoring.health.rules import ROUTINE_S
 from broker.server.monitoring.notifications.logic import alerts
 from broker.server.monitoring.shared_settings.feature_reports import report_features
 from broker.wire.ids import Service
+from broker.wire.monitoring.problems import PROBLEMS_MAX, Problem, ProblemCode
 from broker.wire.node import GetStatus, StatusView
-from broker.wire.problems import PROBLEMS_MAX, Problem, ProblemCode
 from tests.support.mesh.failover_helpers import stop_primary_and_await_failover
 from tests.support.mesh.in_process_mesh import InProcessMesh, InProcessNode
 from tests.support.mesh.notification_helpers import (

@@ -15,7 +15,7 @@ from broker.server.monitoring.health.verdict import assess_if_due
 from broker.server.monitoring.notifications import event_alerts, outbox
 from broker.server.monitoring.notifications.logic.alerts import ALERTS_PER_EVENT_MAX
 from broker.server.monitoring.notifications.monitor import scan_for_alerts
-from broker.wire.facts import ActionRefused, CertificateDeploymentReported, FailoverPromoted
+from broker.wire.journal.facts import ActionRefused, CertificateDeploymentReported, FailoverPromoted
 from tests.support.ledger.fact_builders import make_merged_record
 from tests.support.ledger.ledger_helpers import sqlite_connection
 from tests.support.mesh.failover_helpers import stop_primary_and_await_failover

@@ -12,13 +12,13 @@ from broker.common.clock import wall_clock_s
 from broker.common.runtime.log_events import EventName
 from broker.server.monitoring.notifications.logic.delivery import INDIVIDUAL_MAX
 from broker.server.periodic import PeriodicTasks
-from broker.wire.approval import ApprovalView, DecideApproval
 from broker.wire.base import Ack
-from broker.wire.enrollment import JoinAnswer
-from broker.wire.facts import RenewalFailed
+from broker.wire.hosts.approval import ApprovalView, DecideApproval
+from broker.wire.hosts.enrollment import JoinAnswer
+from broker.wire.hosts.renewal import ReportOwnCertificate
+from broker.wire.hosts.roster import RevocationAnswer, RevokeMember
 from broker.wire.ids import Service
-from broker.wire.renewal import ReportOwnCertificate
-from broker.wire.roster import RevocationAnswer, RevokeMember
+from broker.wire.journal.facts import RenewalFailed
 from tests.support.mesh.failover_helpers import stop_primary_and_await_failover
 from tests.support.mesh.in_process_broker import InProcessBroker, make_csr, make_join_request
 from tests.support.mesh.in_process_mesh import (

@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
+from broker.wire.hosts.roster import RevocationAnswer, RevokeMember
 from broker.wire.ids import Service
-from broker.wire.roster import RevocationAnswer, RevokeMember
 from tests.support.mesh.failover_helpers import copy_crls, install_expiring_crl
 from tests.support.mesh.notification_helpers import (
     list_notifications,

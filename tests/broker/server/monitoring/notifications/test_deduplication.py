@@ -9,11 +9,11 @@ import pytest
 from broker.common.clock import wall_clock_s
 from broker.server.monitoring.notifications.deduplication import copy_sent_alerts_from_primary
 from broker.wire.base import Ack
-from broker.wire.failover_probes import HelloAnswer, KeyHolderProbe
+from broker.wire.cluster.failover_probes import HelloAnswer, KeyHolderProbe
+from broker.wire.cluster.signed_statements import SignedStatementGossip
+from broker.wire.hosts.renewal import ReportOwnCertificate
 from broker.wire.ids import ServedState, Service
-from broker.wire.notifications import NotifiedAlert
-from broker.wire.renewal import ReportOwnCertificate
-from broker.wire.signed_statements import SignedStatementGossip
+from broker.wire.monitoring.notifications import NotifiedAlert
 from tests.support.mesh.failover_helpers import get_role_report, stop_primary_and_await_failover
 from tests.support.mesh.in_process_mesh import InProcessMesh
 from tests.support.mesh.notification_helpers import (

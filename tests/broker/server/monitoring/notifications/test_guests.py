@@ -3,15 +3,20 @@
 from pathlib import Path
 
 from broker.server.monitoring.notifications.logic.delivery import INDIVIDUAL_MAX
-from broker.wire.acme import (
+from broker.wire.certificates.acme import (
     ACMEAccount,
     ACMEOrderView,
     CreateGuestEABCredentials,
     GuestEABCredentials,
     PlaceACMEOrder,
 )
-from broker.wire.approval import ApprovalListView, ApprovalView, DecideApproval, ListApprovals
-from broker.wire.guests import GetGuest, GuestCertificateIssued, GuestView, IssueGuestCertificate
+from broker.wire.certificates.guests import (
+    GetGuest,
+    GuestCertificateIssued,
+    GuestView,
+    IssueGuestCertificate,
+)
+from broker.wire.hosts.approval import ApprovalListView, ApprovalView, DecideApproval, ListApprovals
 from broker.wire.ids import Service
 from broker.wire.node import GetStatus, StatusView
 from tests.support.acme.client import (

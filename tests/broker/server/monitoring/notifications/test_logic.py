@@ -17,7 +17,7 @@ from broker.server.monitoring.notifications.logic.delivery import (
     format_time_remaining,
 )
 from broker.server.monitoring.notifications.logic.messages import SERVICE_SUMMARIES
-from broker.wire.notifications import Notification
+from broker.wire.monitoring.notifications import Notification
 
 START = UnixSeconds(1_800_000_000)
 

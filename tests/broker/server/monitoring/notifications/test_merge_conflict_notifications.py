@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
+from broker.wire.authority.policy import PolicyPatch, PolicyView, SetPolicy
 from broker.wire.base import Reply
-from broker.wire.end_access import EndAccess
 from broker.wire.ids import Service
-from broker.wire.policy import PolicyPatch, PolicyView, SetPolicy
+from broker.wire.people.end_access import EndAccess
 from tests.support.mesh.failover_helpers import stop_primary_and_await_failover
 from tests.support.mesh.in_process_mesh import InProcessMesh, InProcessNode
 from tests.support.mesh.notification_helpers import (

@@ -9,15 +9,15 @@ from msgspec.structs import replace
 from broker.common.clock import wall_clock_s
 from broker.common.settings.sections import HealthSettings, NotifySettings
 from broker.server.engine.peers.entrusted_hosts import ABSENCE_S_MAX, PROVEN_UPTIME_S
-from broker.wire.access import SetOwner
-from broker.wire.authority import LockAuthority
-from broker.wire.fact_levels import OWNERS_LEVEL
-from broker.wire.failover import RemoveStandby
+from broker.wire.authority.ca import LockAuthority
+from broker.wire.cluster.failover import RemoveStandby
+from broker.wire.hosts.roster import KnownAlertSecrets, RevokeMember
 from broker.wire.ids import Service
+from broker.wire.journal.fact_levels import OWNERS_LEVEL
+from broker.wire.monitoring.reporters import GetReporters, ReportersView, SetReporters
+from broker.wire.monitoring.sharing import FeatureChange, GetSharedFiles, SharedFiles, ShareSettings
 from broker.wire.node import GetStatus
-from broker.wire.reporters import GetReporters, ReportersView, SetReporters
-from broker.wire.roster import KnownAlertSecrets, RevokeMember
-from broker.wire.sharing import FeatureChange, GetSharedFiles, SharedFiles, ShareSettings
+from broker.wire.people.access import SetOwner
 from tests.support.mesh import backup_helpers, rollover_steps
 from tests.support.mesh.in_process_mesh import InProcessNode, install_fake_clock
 from tests.support.mesh.notification_helpers import (

@@ -21,13 +21,13 @@ from broker.server.periodic import PeriodicTasks
 from broker.wire.base import Ack
 from broker.wire.events import WorkAvailable
 from broker.wire.ids import Service
-from broker.wire.notifications import (
+from broker.wire.monitoring.notifications import (
     ListNotifications,
     NotificationOutboxEntry,
     NotificationsView,
     SendTestNotification,
 )
-from broker.wire.work import ApprovalResult, CompleteWork, LeaseWork, LeaseWorkReply
+from broker.wire.processes.work import ApprovalResult, CompleteWork, LeaseWork, LeaseWorkReply
 from tests.support.mesh.in_process_mesh import InProcessMesh, InProcessNode
 from tests.support.mesh.notification_helpers import (
     DAY_MS,

@@ -11,11 +11,11 @@ from broker.common.errors import WithheldError
 from broker.common.settings.sections import NotifySettings
 from broker.server.monitoring.notifications.logic.messages import TEXTS
 from broker.wire.base import Ack, Reply
-from broker.wire.failover import PromoteNode, RemoveStandby, StepDown, StepDownAnswer
+from broker.wire.cluster.failover import PromoteNode, RemoveStandby, StepDown, StepDownAnswer
+from broker.wire.hosts.roster import RevokeMember
 from broker.wire.ids import Service
+from broker.wire.monitoring.notifications import NoticeEvent
 from broker.wire.node import GetStatus, StatusView
-from broker.wire.notifications import NoticeEvent
-from broker.wire.roster import RevokeMember
 from tests.support.mesh.failover_helpers import stop_primary_and_await_failover
 from tests.support.mesh.in_process_mesh import InProcessMesh
 from tests.support.mesh.notification_helpers import (

@@ -14,13 +14,11 @@ from broker.server.holders.renewal_scheduling.rate_limit import OWN_CERTIFICATE_
 from broker.server.monitoring.shared_settings import feature_reports
 from broker.server.rules.policy.renewal_schedule import Backoff
 from broker.wire.base import Ack
-from broker.wire.fact_levels import LOGIN_LEVEL, SSH_LEVEL
-from broker.wire.failover import ListStandbys, RemoveStandby, StandbyListView
+from broker.wire.cluster.failover import ListStandbys, RemoveStandby, StandbyListView
 from broker.wire.ids import Service
-from broker.wire.liveness import WorkerHeartbeat, WorkerHeartbeatReply
-from broker.wire.node import GetStatus, StatusView
-from broker.wire.problems import ProblemCode
-from broker.wire.sharing import (
+from broker.wire.journal.fact_levels import LOGIN_LEVEL, SSH_LEVEL
+from broker.wire.monitoring.problems import ProblemCode
+from broker.wire.monitoring.sharing import (
     FailoverGap,
     FeatureChange,
     GetSharedFiles,
@@ -30,7 +28,13 @@ from broker.wire.sharing import (
     SharedSettingsView,
     ShareSettings,
 )
-from broker.wire.watchdog import OverdueProcessesView, ReportProcesses, SupervisedProcessEntry
+from broker.wire.node import GetStatus, StatusView
+from broker.wire.processes.liveness import WorkerHeartbeat, WorkerHeartbeatReply
+from broker.wire.processes.watchdog import (
+    OverdueProcessesView,
+    ReportProcesses,
+    SupervisedProcessEntry,
+)
 from tests.support.mesh import backup_helpers, rollover_steps
 from tests.support.mesh.in_process_broker import InProcessBroker
 from tests.support.mesh.in_process_mesh import InProcessMesh, InProcessNode, install_fake_clock

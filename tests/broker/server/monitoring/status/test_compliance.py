@@ -3,7 +3,7 @@
 import pytest
 
 from broker.common.errors import NotPrimaryError
-from broker.wire.audit import ComplianceView, GetComplianceReport
+from broker.wire.cluster.audit import ComplianceView, GetComplianceReport
 from broker.wire.ids import Service
 from tests.support.mesh.deferred_replies import wait_for_deferred_reply
 from tests.support.mesh.failover_helpers import MakeMesh

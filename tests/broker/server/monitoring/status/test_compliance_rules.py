@@ -12,8 +12,8 @@ from broker.server.monitoring.status.logic.compliance import (
     ComplianceInputs,
     evaluate_compliance,
 )
+from broker.wire.authority.policy import Policy
 from broker.wire.node import OutageToleranceView
-from broker.wire.policy import Policy
 
 NOW = UnixSeconds(1_000 * DAY_S)
 POLICY = Policy(names=("*.internal",))

@@ -23,17 +23,14 @@ from broker.server.monitoring.notifications.logic.delivery import INDIVIDUAL_MAX
 from broker.server.subcommands.drill_expiry import run_expiry_drill
 from broker.server.subcommands.drill_failover import FailoverDrill, run_drill
 from broker.wire.base import Ack
-from broker.wire.deployments import (
+from broker.wire.certificates.deployments import (
     DEPLOYMENTS_MAX,
     REPORTS_BYTES_MAX,
     DeploymentReport,
     DeploymentsView,
     ListDeployments,
 )
-from broker.wire.events import DeploymentsChanged
-from broker.wire.facts import PolicyChanged
-from broker.wire.failover import RemoveStandby
-from broker.wire.guests import (
+from broker.wire.certificates.guests import (
     AuthorizeServiceCertificate,
     GetGuest,
     GuestView,
@@ -42,19 +39,17 @@ from broker.wire.guests import (
     RevokeGuest,
     ServiceReleased,
 )
-from broker.wire.ids import Service
-from broker.wire.inventory import (
+from broker.wire.certificates.inventory import (
     CertificateRevocation,
     CertificatesView,
     ListCertificates,
     RevokeCertificate,
 )
-from broker.wire.metrics import Metric
-from broker.wire.node import GetStatus, StatusView
-from broker.wire.notifications import ListNotifications, NotificationsView
-from broker.wire.renewal import RenewalAnswer
-from broker.wire.replacement import ServiceSetup
-from broker.wire.roster import (
+from broker.wire.cluster.failover import RemoveStandby
+from broker.wire.events import DeploymentsChanged
+from broker.wire.hosts.renewal import RenewalAnswer
+from broker.wire.hosts.replacement import ServiceSetup
+from broker.wire.hosts.roster import (
     GetHeartbeatPlan,
     GetMember,
     HeartbeatPlan,
@@ -62,8 +57,13 @@ from broker.wire.roster import (
     RevocationAnswer,
     RevokeMember,
 )
-from broker.wire.ssh import ListSSHCertificates, SSHCertificatesView
-from broker.wire.ssh_trust import SSHHostReport
+from broker.wire.ids import Service
+from broker.wire.journal.facts import PolicyChanged
+from broker.wire.monitoring.metrics import Metric
+from broker.wire.monitoring.notifications import ListNotifications, NotificationsView
+from broker.wire.node import GetStatus, StatusView
+from broker.wire.people.ssh import ListSSHCertificates, SSHCertificatesView
+from broker.wire.people.ssh_trust import SSHHostReport
 from tests.support.mesh.deployment_reports import (
     get_status,
     issue,

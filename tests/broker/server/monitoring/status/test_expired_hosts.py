@@ -2,10 +2,10 @@
 
 from pathlib import Path
 
+from broker.wire.authority.policy import PolicyPatch
 from broker.wire.ids import Service
+from broker.wire.monitoring.problems import HealthProblem
 from broker.wire.node import GetStatus, StatusView
-from broker.wire.policy import PolicyPatch
-from broker.wire.problems import HealthProblem
 from tests.support.mesh.in_process_mesh import InProcessMesh, install_fake_clock
 from tests.support.mesh.served_certificate_helpers import (
     advance_days_and_send_heartbeats,

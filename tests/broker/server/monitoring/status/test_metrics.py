@@ -10,17 +10,21 @@ from broker.server.engine.core.storage_health import record_storage_failure
 from broker.server.monitoring.status import metrics as gauges
 from broker.server.monitoring.status.logic.counts import COUNT_TTL_MS
 from broker.server.periodic import PeriodicTasks
-from broker.wire.audit import AuditVerificationResult, VerifyAudit
-from broker.wire.authority import CAInfoView, LockAuthority
+from broker.wire.authority.ca import CAInfoView, LockAuthority
 from broker.wire.base import ErrorReply
-from broker.wire.deployments import DeploymentReport
-from broker.wire.enrollment import EnrollmentView, JoinAnswer, SetTOTPEnrollmentOpen
-from broker.wire.guests import GuestCertificateIssued, IssueGuestCertificate
+from broker.wire.certificates.deployments import DeploymentReport
+from broker.wire.certificates.guests import GuestCertificateIssued, IssueGuestCertificate
+from broker.wire.cluster.audit import AuditVerificationResult, VerifyAudit
+from broker.wire.hosts.enrollment import EnrollmentView, JoinAnswer, SetTOTPEnrollmentOpen
+from broker.wire.hosts.roster import RevocationAnswer, RevokeMember
 from broker.wire.ids import Service
-from broker.wire.liveness import WorkerHeartbeat, WorkerHeartbeatReply
-from broker.wire.metrics import GetMetrics, Metric, MetricSample, MetricsView
-from broker.wire.roster import RevocationAnswer, RevokeMember
-from broker.wire.watchdog import OverdueProcessesView, ReportProcesses, SupervisedProcessEntry
+from broker.wire.monitoring.metrics import GetMetrics, Metric, MetricSample, MetricsView
+from broker.wire.processes.liveness import WorkerHeartbeat, WorkerHeartbeatReply
+from broker.wire.processes.watchdog import (
+    OverdueProcessesView,
+    ReportProcesses,
+    SupervisedProcessEntry,
+)
 from tests.support.mesh.backup_helpers import take_backup
 from tests.support.mesh.cross_signing_helpers import (
     cross_sign_with_external_root,

@@ -10,11 +10,11 @@ import pytest
 
 from broker.common.display.policy_text import parse_policy_patch
 from broker.common.errors import ConflictError
-from broker.wire.audit import ComplianceView, GetComplianceReport
+from broker.wire.authority.policy import PolicyPatch
+from broker.wire.cluster.audit import ComplianceView, GetComplianceReport
+from broker.wire.hosts.roster import ListMembers, MembersView, RevocationAnswer, RevokeMember
 from broker.wire.ids import Service
-from broker.wire.policy import PolicyPatch
-from broker.wire.roster import ListMembers, MembersView, RevocationAnswer, RevokeMember
-from broker.wire.work import LeaseWork, LeaseWorkReply, RenewOwnCertificate
+from broker.wire.processes.work import LeaseWork, LeaseWorkReply, RenewOwnCertificate
 from tests.support.mesh.deferred_replies import wait_for_deferred_reply
 from tests.support.mesh.failover_helpers import MakeMesh
 from tests.support.mesh.in_process_mesh import InProcessMesh

@@ -8,10 +8,10 @@ import pytest
 from broker.common.units import UnixSeconds
 from broker.server.engine.host_reports.presence import MemberPresence
 from broker.server.rules.pki.authority import der_to_pem
+from broker.wire.authority.policy import PolicyPatch
+from broker.wire.hosts.roster import ListMembers, MembersView, RevocationAnswer, RevokeMember
 from broker.wire.ids import Service
-from broker.wire.metrics import GetMetrics, Metric, MetricsView
-from broker.wire.policy import PolicyPatch
-from broker.wire.roster import ListMembers, MembersView, RevocationAnswer, RevokeMember
+from broker.wire.monitoring.metrics import GetMetrics, Metric, MetricsView
 from tests.support.mesh.failover_helpers import (
     MakeMesh,
     copy_crls,

@@ -8,7 +8,7 @@ from broker.common.clock import wall_clock_s
 from broker.common.deploy.service import ServiceDescription
 from broker.common.units import DAY_S, HOUR_S
 from broker.server.engine.host_reports.deployments import shorten_to_fit
-from broker.wire.deployments import (
+from broker.wire.certificates.deployments import (
     DEPLOYMENTS_MAX,
     REPORTS_BYTES_MAX,
     DeploymentReport,
@@ -17,10 +17,10 @@ from broker.wire.deployments import (
     SourceFault,
     SourceReport,
 )
-from broker.wire.fact_levels import OWNERS_LEVEL
+from broker.wire.hosts.roster import GetMember, MemberView
 from broker.wire.ids import Service
-from broker.wire.metrics import Metric
-from broker.wire.roster import GetMember, MemberView
+from broker.wire.journal.fact_levels import OWNERS_LEVEL
+from broker.wire.monitoring.metrics import Metric
 from tests.support.mesh.deployment_reports import (
     get_status,
     issue,

@@ -6,18 +6,18 @@ from msgspec.structs import replace
 from broker.common.errors import ConflictError, NotFoundError
 from broker.common.units import DAY_S
 from broker.wire.base import Ack
-from broker.wire.checklist import ChecklistView, DismissChecklist, GetChecklist
-from broker.wire.deployments import SiteReport, SourceReport
-from broker.wire.fact_levels import OWNERS_LEVEL
-from broker.wire.ids import Service
-from broker.wire.replacement import ServiceSetup
-from broker.wire.service_page import (
+from broker.wire.certificates.deployments import SiteReport, SourceReport
+from broker.wire.certificates.service_page import (
     GetService,
     RequestServiceRenewal,
     ServiceRenewalsView,
     ServiceView,
     TakeServiceRenewals,
 )
+from broker.wire.hosts.replacement import ServiceSetup
+from broker.wire.ids import Service
+from broker.wire.journal.fact_levels import OWNERS_LEVEL
+from broker.wire.monitoring.checklist import ChecklistView, DismissChecklist, GetChecklist
 from tests.support.mesh.deployment_reports import issue, report
 from tests.support.mesh.failover_helpers import stop_primary_and_await_failover
 from tests.support.mesh.notification_helpers import mesh_with_notifications

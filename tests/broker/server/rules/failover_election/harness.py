@@ -23,8 +23,8 @@ from broker.server.rules.failover_election.phases import (
     TakeoverBlockedEffect,
     TransitionReason,
 )
+from broker.wire.cluster.signed_statements import KeyHolderRoleReport, PrimaryHeartbeat
 from broker.wire.ids import Role
-from broker.wire.signed_statements import KeyHolderRoleReport, PrimaryHeartbeat
 
 TIMING = ElectionTiming(tick_ms=5_000, grace_ms=30_000, stagger_ms=10_000)
 CONFIG = ElectionConfig(TIMING)

@@ -24,7 +24,7 @@ from broker.server.rules.failover_election.phases import (
     TakeoverBlockedEffect,
     TransitionReason,
 )
-from broker.wire.signed_statements import KeyHolderRoleReport, PrimaryHeartbeat
+from broker.wire.cluster.signed_statements import KeyHolderRoleReport, PrimaryHeartbeat
 
 GRACE_MS = 30_000
 CONFIG = ElectionConfig(ElectionTiming(5_000, GRACE_MS, 10_000))

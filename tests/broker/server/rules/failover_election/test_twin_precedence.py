@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from broker.server.rules.failover_election.twin_precedence import must_yield
-from broker.wire.twins import TwinStanding
+from broker.wire.cluster.twins import TwinStanding
 
 
 def standings(instance):

@@ -12,9 +12,9 @@ from broker.common.units import UnixSeconds
 from broker.server.rules.pki.authority import compute_sha256_fingerprint
 from broker.server.rules.pki.bundle import CONTEXT, sign_bundle, verify_bundle
 from broker.server.rules.pki.chain import NOT_SIGNED_BY_ROOT, NOT_YET_VALID, convert_to_utc_datetime
+from broker.wire.cluster.signed_statements import JournalHeadPosition
 from broker.wire.codec import encode_untagged_struct
-from broker.wire.roster import SignedTrustBundle, TrustBundleContents
-from broker.wire.signed_statements import JournalHeadPosition
+from broker.wire.hosts.roster import SignedTrustBundle, TrustBundleContents
 from tests.support.pki.factories import (
     DAY,
     MESH_ID,

@@ -36,8 +36,8 @@ from broker.server.rules.pki.slots import (
     verify_totp_code,
 )
 from broker.server.rules.pki.totp import STEP_S
+from broker.wire.authority.key_slots import SlotKind
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
-from broker.wire.key_slots import SlotKind
 from broker.wire.reasons import Reason
 from tests.support.errors import has_reason
 from tests.support.mesh.totp import totp_code_for_step

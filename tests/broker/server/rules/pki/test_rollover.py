@@ -25,12 +25,12 @@ from broker.server.rules.pki.signed_statements import (
     sign_journal_head,
     sign_leader_heartbeat,
 )
-from broker.wire.roster import SignedTrustBundle, TrustBundleContents
-from broker.wire.signed_statements import (
+from broker.wire.cluster.signed_statements import (
     JournalHeadPosition,
     JournalHeadStatement,
     PrimaryHeartbeat,
 )
+from broker.wire.hosts.roster import SignedTrustBundle, TrustBundleContents
 from tests.support.pki.factories import (
     MESH_ID,
     NOW,

@@ -16,15 +16,15 @@ from broker.server.rules.pki.signed_statements import (
     sign_journal_head,
     sign_leader_heartbeat,
 )
-from broker.wire.codec import encode_untagged_struct
-from broker.wire.reasons import Reason
-from broker.wire.signed_statements import (
+from broker.wire.cluster.signed_statements import (
     JournalHeadPosition,
     JournalHeadStatement,
     PrimaryHeartbeat,
     SignedJournalHead,
     SignedPrimaryHeartbeat,
 )
+from broker.wire.codec import encode_untagged_struct
+from broker.wire.reasons import Reason
 from tests.support.pki.factories import (
     MESH_ID,
     NOW,

@@ -10,7 +10,7 @@ from broker.common.errors import MalformedMessageError
 from broker.server.rules.pki.authority import compute_sha256_fingerprint
 from broker.server.rules.pki.csr import parse_csr
 from broker.server.rules.pki.totp import build_otpauth_uri, find_matching_time_step, format_totp_key
-from broker.wire.verification_words import derive_verification_words
+from broker.wire.hosts.verification_words import derive_verification_words
 from tests.support.pki.factories import TOTP_SECRET, authority, make_csr_der
 
 # RFC 6238 appendix B, SHA-1, the last six of eight digits.

@@ -23,7 +23,7 @@ from broker.server.rules.pki.wrapping_keys import (
     encrypt_wrapping_key_with_wrapping_key,
     sync_key_slots_from_active_ca,
 )
-from broker.wire.key_slots import SlotKind
+from broker.wire.authority.key_slots import SlotKind
 from tests.support.pki.factories import (
     CHEAP_KDF,
     MESH_ID,

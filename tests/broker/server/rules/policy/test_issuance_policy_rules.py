@@ -19,9 +19,9 @@ from broker.server.rules.policy.rules import (
     list_risky_policy_warnings,
     require_sans_allowed,
 )
-from broker.wire.policy import Policy, PolicyPatch
-from broker.wire.problems import Problem
-from broker.wire.profiles import PROFILES
+from broker.wire.authority.policy import Policy, PolicyPatch
+from broker.wire.authority.profiles import PROFILES
+from broker.wire.monitoring.problems import Problem
 
 DAY_S = 86_400
 NOW = UnixSeconds(1_800_000_000)

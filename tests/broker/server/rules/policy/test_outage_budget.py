@@ -26,8 +26,8 @@ from broker.server.rules.policy.renewal_schedule import (
     compute_renewal_due_time,
 )
 from broker.server.rules.policy.rules import apply_policy_patch
+from broker.wire.authority.policy import Policy
 from broker.wire.node import MemberListEntry, OutageToleranceView
-from broker.wire.policy import Policy
 
 DAY_S = 86_400
 NOW = UnixSeconds(1_800_000_000)

@@ -1,0 +1,1 @@
+"""The tables of single features, each with its projection and its queries."""

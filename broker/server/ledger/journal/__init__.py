@@ -1,0 +1,1 @@
+"""The journal itself: appending, reading, replicating, verifying and trimming its rows."""

@@ -1,0 +1,1 @@
+"""What a node stores for itself, outside the journal."""

@@ -1,0 +1,1 @@
+"""Apply journal records to the tables that several features share."""

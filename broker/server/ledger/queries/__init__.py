@@ -1,0 +1,1 @@
+"""Read the tables that several features share."""

@@ -1,0 +1,1 @@
+"""Messages about the CA: its certificates, keys and policy."""

@@ -1,0 +1,112 @@
+"""Messages for CA rollover, during which the old and the new root are both trusted.
+
+The phases are `none`; `trusting` (the bundle announces the new root while the old CA signs); and
+`switched` (the new CA signs, and the old root is trusted until no member serves its certificates).
+"""
+
+from typing import Literal
+
+from broker.wire.api import APIRequest, endpoint
+from broker.wire.authority.ca import Passphrase, PassphraseText
+from broker.wire.authority.policy import Patterns
+from broker.wire.authority.root_key import KitText
+from broker.wire.base import RedactedRepr, Reply
+from broker.wire.ids import Count, Hex, Host, Text, UnixSeconds
+
+START_TIMEOUT_MS = 60_000
+"""Allows for several Argon2id runs, queued behind other slow jobs on slow hardware."""
+STEP_TIMEOUT_MS = 30_000
+"""Allows for a scan of all members."""
+RolloverPhase = Literal["none", "trusting", "switched"]
+
+
+@endpoint(
+    "POST /v1/ca/rollover",
+    "Create the new CA and distribute its root. The old CA keeps signing.",
+    scope="uid",
+    schema="RolloverBody",
+    body_types={"passphrase": PassphraseText},
+    timeout_ms=START_TIMEOUT_MS,
+)
+class StartRollover(RedactedRepr, APIRequest["RolloverView"], frozen=True, tag="start-rollover"):
+    """Create the next CA and announce its root. Key derivation runs in the background.
+
+    Its name constraints cover the current policy plus `names` and `networks`. `constrain_root` puts
+    them into the new root too; null follows the current root. The passphrase encrypts the new root
+    key. The recovery kit `kit` opens the current root key, which cross-signs the new root. If
+    this node has its own copy of that key and cannot open it, the request needs `without_kit`.
+    """
+
+    passphrase: Passphrase
+    operator: Text = ""
+    names: Patterns = ()
+    networks: Patterns = ()
+    constrain_root: bool | None = None
+    kit: KitText = ""
+    without_kit: bool = False
+
+
+@endpoint(
+    "GET /v1/ca/rollover",
+    "Get the progress of the CA rollover and the hosts that block it.",
+    scope="uid",
+    timeout_ms=STEP_TIMEOUT_MS,
+)
+class GetRollover(APIRequest["RolloverView"], frozen=True, tag="get-rollover"):
+    """Get the rollover status."""
+
+
+@endpoint(
+    "POST /v1/ca/rollover/finish",
+    "Switch signing to the new CA. Supports dry_run.",
+    scope="uid",
+    timeout_ms=STEP_TIMEOUT_MS,
+)
+class FinishRollover(APIRequest["RolloverView"], frozen=True, tag="finish-rollover"):
+    """Switch signing to the next CA.
+
+    This fails while an online member lacks the new root or a standby lacks the new key. Without
+    `force`, it also fails while an offline SSH host does not trust the new CA.
+    """
+
+    operator: Text = ""
+    dry_run: bool = False
+    force: bool = False
+
+
+@endpoint(
+    "DELETE /v1/ca/rollover",
+    "Abort the rollover. This is possible until the new CA starts signing.",
+    scope="uid",
+    timeout_ms=STEP_TIMEOUT_MS,
+)
+class AbortRollover(APIRequest["RolloverView"], frozen=True, tag="abort-rollover"):
+    """Abort a CA rollover and discard the next CA. This fails once that CA has started signing."""
+
+    operator: Text = ""
+
+
+class RolloverView(Reply, frozen=True, tag="rollover-view"):
+    """The status of a CA rollover.
+
+    `lacking` lists online members that do not trust the next root yet or, after the switch, still
+    serve a certificate from the old CA. `away` lists offline members. `outside` describes the
+    effect on clients that are not members. `ssh_away` are the offline SSH hosts that `finish` waits
+    for, and `ssh` says what remains to be done about SSH trust. `cut_off` warns of clients
+    that still rely on an earlier rollover's cross-certificate.
+    """
+
+    phase: RolloverPhase
+    pin: Hex
+    next_pin: Hex
+    started_at: UnixSeconds | None
+    trusting: Count
+    members: Count
+    lacking: tuple[Host, ...]
+    away: tuple[Host, ...]
+    standbys_lacking: tuple[Host, ...] = ()
+    detail: Text = ""
+    outside: Text = ""
+    ssh_away: tuple[Host, ...] = ()
+    ssh: Text = ""
+    cut_off: Text = ""

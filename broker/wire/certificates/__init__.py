@@ -1,0 +1,1 @@
+"""Messages about the certificates of services and devices, including ACME."""

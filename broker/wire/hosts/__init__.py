@@ -1,0 +1,1 @@
+"""Messages with which hosts join, renew and stay in touch."""

@@ -1,0 +1,1 @@
+"""The journal's records (facts), their versions and their order."""

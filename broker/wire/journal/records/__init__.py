@@ -1,0 +1,1 @@
+"""The journal records of each feature. `journal.facts` is the namespace of them all."""

@@ -1,0 +1,1 @@
+"""Messages about health, metrics, alerts and shared settings."""

@@ -1,0 +1,1 @@
+"""Messages about people: their sign-ins, SSH keys, tokens and devices' owners."""

@@ -1,0 +1,1 @@
+"""Messages that publish revocations, and say where they hold."""
