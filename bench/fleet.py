@@ -22,8 +22,7 @@ from bench.process_usage import live_processes_cpu_time_s, read_memory_mb
 from bench.report import BenchmarkResult, summarize_samples
 from broker.common.clock import wall_clock_s
 from broker.server.engine.peers.presence import scale_heartbeat_interval_ms
-from broker.wire.hosts.roster import HeartbeatAnswer
-from broker.wire.mesh_api import HeartbeatBody
+from broker.wire.hosts.roster import HeartbeatAnswer, HeartbeatBody
 from broker.wire.node import Membership
 from tests.support.workers.fake_members import FakeMemberState
 

@@ -13,6 +13,7 @@ from typing_extensions import override
 from broker.wire.ids import Count, Text
 
 C = TypeVar("C", bound=type)
+S = TypeVar("S", bound=msgspec.Struct)
 
 
 def with_schema_name(name: str) -> Callable[[C], C]:
@@ -26,6 +27,16 @@ def with_schema_name(name: str) -> Callable[[C], C]:
         return cls
 
     return rename
+
+
+def copy_fields(kind: type[S], source: msgspec.Struct, /, **given: object) -> S:
+    """Return a `kind` with the values `given`, and its other fields as they are in `source`.
+
+    This converts between a body and a message that inherits from it. A field that `source` lacks
+    must be given, even if it has a default.
+    """
+    copied = {name: getattr(source, name) for name in kind.__struct_fields__ if name not in given}
+    return kind(**copied, **given)
 
 
 class RedactedRepr:

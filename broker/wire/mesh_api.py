@@ -11,13 +11,8 @@ from msgspec import Meta
 
 from broker.wire import ids
 from broker.wire.base import Body, RedactedRepr, with_schema_name
-from broker.wire.certificates.deployments import DeploymentExchange
 from broker.wire.cluster import signed_statements
-from broker.wire.cluster.backup_copies import CopyReport
-from broker.wire.monitoring.reporters import ReporterStatus
-from broker.wire.node import UNREACHABLE_KEY_HOLDERS_MAX, NodeEndpoint
-from broker.wire.people.ssh_trust import SSHHostReport
-from broker.wire.processes.timer import INTERVAL_S_MAX
+from broker.wire.node import NodeEndpoint
 
 
 class JoinBody(RedactedRepr, Body, frozen=True):
@@ -59,38 +54,6 @@ class ReportInstalledCertificateBody(Body, frozen=True):
     serial: ids.Hex
     state: ids.ServedState
     detail: ids.Text = ""
-
-
-class HeartbeatBody(Body, frozen=True):
-    """Body of POST /v1/heartbeat."""
-
-    pin: ids.Hex
-    served_serial: ids.Hex
-    served: ids.ServedState
-    clock: ids.UnixSeconds
-    bundle_sequence: ids.Sequence
-    term: ids.Term
-    served_not_after: ids.UnixSeconds | None = None
-    endpoint: NodeEndpoint | None = None
-    gossip: signed_statements.SignedStatementGossip = signed_statements.SignedStatementGossip()
-    trusts: Annotated[tuple[ids.Hex, ...], Meta(max_length=4)] = ()
-    witness: signed_statements.JournalHeadPosition | None = None
-    bundle_term: ids.Term = 0
-    next_key: ids.Hex | None = None
-    holder_key: ids.Hex = ""
-    crl_until: ids.UnixSeconds | None = None
-    issuing: ids.DER = b""
-    life: ids.Hex = ""
-    audience: ids.Hex = ""
-    missed: Annotated[tuple[ids.Host, ...], Meta(max_length=UNREACHABLE_KEY_HOLDERS_MAX)] = ()
-    fact_level: ids.Count = 0
-    timer_s: Annotated[int, Meta(ge=0, le=INTERVAL_S_MAX)] = 0
-    ssh: SSHHostReport | None = None
-    deployments: DeploymentExchange | None = None
-    check_crl: ids.Count | None = None
-    sessions: ids.SessionNames = ()
-    copies: CopyReport | None = None
-    reporter: ReporterStatus | None = None
 
 
 @with_schema_name("RekeyBody")

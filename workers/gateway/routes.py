@@ -5,7 +5,7 @@ import ssl
 from msgspec.structs import replace
 
 from broker.wire import mesh_api
-from broker.wire.base import Ack
+from broker.wire.base import Ack, copy_fields
 from broker.wire.certificates.deployments import REPORTS_BYTES_MAX
 from broker.wire.certificates.guests import (
     RELEASE_DRY_RUN_PATH,
@@ -177,37 +177,8 @@ def _build_report_installed_certificate_request(
 
 
 def _build_heartbeat_request(request: routes.HTTPRequest) -> roster.RecordHeartbeat:
-    body = request.get_typed_body(mesh_api.HeartbeatBody)
-    return roster.RecordHeartbeat(
-        peer=request.peer,
-        pin=body.pin,
-        served_serial=body.served_serial,
-        served_not_after=body.served_not_after,
-        served=body.served,
-        endpoint=body.endpoint,
-        clock=body.clock,
-        bundle_sequence=body.bundle_sequence,
-        term=body.term,
-        gossip=body.gossip,
-        trusts=body.trusts,
-        witness=body.witness,
-        bundle_term=body.bundle_term,
-        next_key=body.next_key,
-        holder_key=body.holder_key,
-        crl_until=body.crl_until,
-        issuing=body.issuing,
-        life=body.life,
-        audience=body.audience,
-        missed=body.missed,
-        timer_s=body.timer_s,
-        ssh=body.ssh,
-        check_crl=body.check_crl,
-        sessions=body.sessions,
-        copies=body.copies,
-        reporter=body.reporter,
-        deployments=body.deployments,
-        fact_level=body.fact_level,
-    )
+    body = request.get_typed_body(roster.HeartbeatBody)
+    return copy_fields(roster.RecordHeartbeat, body, peer=request.peer)
 
 
 def _build_key_holder_probe_request(request: routes.HTTPRequest) -> KeyHolderProbe:
@@ -435,7 +406,7 @@ MESH_ROUTES = (
         method="POST",
         path="/v1/heartbeat",
         summary="Send a host heartbeat. The reply identifies the primary.",
-        body=mesh_api.HeartbeatBody,
+        body=roster.HeartbeatBody,
         body_bytes=GOSSIP_BODY_BYTES + REPORTS_BYTES_MAX,
         build_request=_build_heartbeat_request,
         reply=roster.HeartbeatAnswer,

@@ -9,8 +9,8 @@ from collections.abc import Iterable, Sequence
 from msgspec.structs import replace
 
 from broker.common.units import UnixSeconds
-from broker.wire.hosts.roster import HeartbeatAnswer, HeartbeatPlan
-from broker.wire.mesh_api import HeartbeatBody
+from broker.wire.base import copy_fields
+from broker.wire.hosts.roster import HeartbeatAnswer, HeartbeatBody, HeartbeatPlan
 from broker.wire.node import NodeEndpoint
 
 TARGETS_MAX = 16
@@ -45,35 +45,7 @@ def get_reason_to_skip_heartbeat(plan: HeartbeatPlan, targets: Sequence[NodeEndp
 
 def build_heartbeat(plan: HeartbeatPlan, now: UnixSeconds, timer_s: int = 0) -> HeartbeatBody:
     """Build the heartbeat request from the broker's plan and the wall-clock time `now`."""
-    return HeartbeatBody(
-        pin=plan.pin,
-        served_serial=plan.served_serial,
-        served=plan.served,
-        clock=now,
-        bundle_sequence=plan.bundle_sequence,
-        term=plan.term,
-        served_not_after=plan.served_not_after,
-        endpoint=plan.endpoint,
-        gossip=plan.gossip,
-        trusts=plan.trusts,
-        witness=plan.witness,
-        bundle_term=plan.bundle_term,
-        next_key=plan.next_key,
-        holder_key=plan.holder_key,
-        crl_until=plan.crl_until,
-        issuing=plan.issuing,
-        life=plan.life,
-        audience=plan.audience,
-        missed=plan.missed,
-        timer_s=timer_s,
-        ssh=plan.ssh,
-        fact_level=plan.fact_level,
-        deployments=plan.deployments,
-        check_crl=plan.check_crl,
-        sessions=plan.sessions,
-        copies=plan.copies,
-        reporter=plan.reporter,
-    )
+    return copy_fields(HeartbeatBody, plan, clock=now, timer_s=timer_s)
 
 
 def omit_unneeded_reports(beat: HeartbeatBody, plan: HeartbeatPlan, host: str) -> HeartbeatBody:

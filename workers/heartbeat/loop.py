@@ -30,8 +30,8 @@ from broker.wire.cluster import copy_transfer
 from broker.wire.cluster.backup_copies import CopyOffer
 from broker.wire.events import CertificateChanged, DeploymentsChanged, RoleChanged
 from broker.wire.hosts import roster
+from broker.wire.hosts.roster import HeartbeatBody
 from broker.wire.ids import Service
-from broker.wire.mesh_api import HeartbeatBody
 from broker.wire.node import Membership, NodeEndpoint
 from broker.wire.processes.timer import INTERVAL_VARIABLE
 from workers.heartbeat import heartbeat_rules

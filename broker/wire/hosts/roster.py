@@ -331,8 +331,8 @@ class TrustBundleInstalled(Reply, frozen=True, tag="bundle-installed"):
     changed: bool
 
 
-class RecordHeartbeat(Request, frozen=True, tag="record-heartbeat"):
-    """Record a member's heartbeat and the certificate that it serves. No journal row is written.
+class HeartbeatBody(Body, frozen=True):
+    """What a member reports about itself in each heartbeat.
 
     Attributes:
         term: The highest term that the member has seen.
@@ -356,15 +356,14 @@ class RecordHeartbeat(Request, frozen=True, tag="record-heartbeat"):
         reporter: The alert targets that it holds, or None from releases that cannot report.
     """
 
-    peer: AuthenticatedPeer
     pin: ids.Hex
     served_serial: ids.Hex
-    served_not_after: ids.UnixSeconds | None
     served: ids.ServedState
-    endpoint: NodeEndpoint | None
     clock: ids.UnixSeconds
     bundle_sequence: ids.Sequence
     term: ids.Term
+    served_not_after: ids.UnixSeconds | None = None
+    endpoint: NodeEndpoint | None = None
     gossip: signed_statements.SignedStatementGossip = signed_statements.SignedStatementGossip()
     trusts: Annotated[tuple[ids.Hex, ...], Meta(max_length=4)] = ()
     witness: signed_statements.JournalHeadPosition | None = None
@@ -386,6 +385,12 @@ class RecordHeartbeat(Request, frozen=True, tag="record-heartbeat"):
     reporter: ReporterStatus | None = None
 
 
+class RecordHeartbeat(HeartbeatBody, Request, frozen=True, kw_only=True, tag="record-heartbeat"):
+    """Record a member's heartbeat and the certificate that it serves. No journal row is written."""
+
+    peer: AuthenticatedPeer
+
+
 class HeartbeatAnswer(Reply, frozen=True, tag="heartbeat-answer"):
     """The reply to a member's heartbeat. `valid` is false if the caller pins another CA.
 
@@ -394,7 +399,7 @@ class HeartbeatAnswer(Reply, frozen=True, tag="heartbeat-answer"):
     roster use to schedule renewal. `twin` is the address of another machine that used the caller's
     identity first; the caller's report is then not recorded. `tells` says whether the primary
     notifies the same targets about the caller's alerts, and is null from other nodes. `fact_level`
-    is the responder's, as in `RecordHeartbeat`. `renew_serial` asks a timer member to renew that
+    is the responder's, as in `HeartbeatBody`. `renew_serial` asks a timer member to renew that
     certificate, in place of a push renewal. `wants_bundle` asks the caller to report its bundle,
     which may list revocations that the primary has lost. If the active primary sends no
     `target_offer`, the caller deletes the alert targets that it was lent. `renew_services` are
@@ -426,41 +431,18 @@ class GetHeartbeatPlan(Request, frozen=True, tag="prepare-heartbeat"):
     """Get the contents and the targets of this node's next heartbeat."""
 
 
-class HeartbeatPlan(Reply, frozen=True, tag="heartbeat-plan"):
+class HeartbeatPlan(HeartbeatBody, Reply, frozen=True, kw_only=True, tag="heartbeat-plan"):
     """The contents and targets of the next heartbeat. With no targets, none is sent.
 
-    Only the targets in `deployments_for` need the reports in `deployments`. `elsewhere` lists
-    targets that do not answer, at other addresses where they might be.
+    The worker sets `clock` and `timer_s`. Only the targets in `deployments_for` need the reports in
+    `deployments`. `elsewhere` lists targets that do not answer, at other addresses where they might
+    be.
     """
 
     targets: tuple[NodeEndpoint, ...]
-    pin: ids.Hex
-    served_serial: ids.Hex
-    served_not_after: ids.UnixSeconds | None
-    served: ids.ServedState
-    endpoint: NodeEndpoint | None
-    bundle_sequence: ids.Sequence
-    term: ids.Term
-    gossip: signed_statements.SignedStatementGossip = signed_statements.SignedStatementGossip()
-    trusts: Annotated[tuple[ids.Hex, ...], Meta(max_length=4)] = ()
-    witness: signed_statements.JournalHeadPosition | None = None
-    bundle_term: ids.Term = 0
-    next_key: ids.Hex | None = None
-    holder_key: ids.Hex = ""
-    crl_until: ids.UnixSeconds | None = None
-    issuing: ids.DER = b""
-    life: ids.Hex = ""
-    audience: ids.Hex = ""
-    missed: Annotated[tuple[ids.Host, ...], Meta(max_length=UNREACHABLE_KEY_HOLDERS_MAX)] = ()
-    fact_level: ids.Count = 0
-    ssh: SSHHostReport | None = None
-    deployments: DeploymentExchange | None = None
+    clock: ids.UnixSeconds = ids.UnixSeconds(0)
     deployments_for: tuple[ids.Host, ...] = ()
-    check_crl: ids.Count | None = None
     elsewhere: tuple[NodeEndpoint, ...] = ()
-    sessions: ids.SessionNames = ()
-    copies: CopyReport | None = None
-    reporter: ReporterStatus | None = None
 
 
 class ReportHeartbeatReply(Request, frozen=True, tag="note-heartbeat"):

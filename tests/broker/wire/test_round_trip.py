@@ -47,7 +47,7 @@ JSON_BODIES = (
     mesh_api.JoinBody,
     mesh_api.RenewCertificateBody,
     mesh_api.ReportInstalledCertificateBody,
-    mesh_api.HeartbeatBody,
+    roster.HeartbeatBody,
     mesh_api.InstallCertificateBody,
     mesh_api.KeyHolderProbeBody,
     mesh_api.ProblemDocument,

@@ -35,7 +35,7 @@ from broker.server.engine.node.membership import write_membership
 from broker.server.periodic import PeriodicTasks
 from broker.server.rules.pki.authority import compute_sha256_fingerprint, der_to_pem
 from broker.server.subsystems import build_subsystems
-from broker.wire.base import Ack, Reply, Request
+from broker.wire.base import Ack, Reply, Request, copy_fields
 from broker.wire.certificates.deployments import DeploymentReport
 from broker.wire.cluster.backup import (
     GetRestorePollPlan,
@@ -81,6 +81,7 @@ from broker.wire.hosts.roster import (
     GetHeartbeatPlan,
     GetTrustBundle,
     HeartbeatAnswer,
+    HeartbeatBody,
     HeartbeatPlan,
     InstallTrustBundle,
     RecordHeartbeat,
@@ -405,40 +406,13 @@ class InProcessMesh:
     def send_heartbeats(self, node: InProcessNode) -> None:
         """Simulate one iteration of the heartbeat worker."""
         plan = node.ask(Service.HEARTBEAT, GetHeartbeatPlan(), HeartbeatPlan)
-        level = BASE_LEVEL if node.host in self.outdated else self.levels.get(node.host)
-        beat = build_heartbeat(plan, wall_clock_s())
+        beat = build_heartbeat(plan, wall_clock_s(), self.timers.get(node.host, 0))
+        # These nodes keep their addresses, and restart too quickly to be told from clones.
+        beat = msgspec.structs.replace(beat, endpoint=None, life="")
+        beat = self._downgrade_heartbeat(node.host, beat)
         for target in plan.targets:
-            request = RecordHeartbeat(
-                peer=node.peer,
-                pin=plan.pin,
-                served_serial=plan.served_serial,
-                served_not_after=plan.served_not_after,
-                crl_until=plan.crl_until,
-                served=plan.served,
-                endpoint=None,
-                clock=wall_clock_s(),
-                bundle_sequence=plan.bundle_sequence,
-                term=plan.term,
-                gossip=plan.gossip,
-                trusts=plan.trusts,
-                witness=plan.witness,
-                bundle_term=plan.bundle_term,
-                next_key=None if level == BASE_LEVEL else plan.next_key,
-                holder_key="" if node.host in self.outdated else plan.holder_key,
-                issuing=plan.issuing,
-                audience=plan.audience,
-                missed=plan.missed,
-                timer_s=self.timers.get(node.host, 0),
-                ssh=plan.ssh,
-                check_crl=plan.check_crl,
-                sessions=plan.sessions,
-                copies=None if level else plan.copies,
-                reporter=None if level else plan.reporter,
-                deployments=None
-                if level
-                else omit_unneeded_reports(beat, plan, target.host).deployments,
-                fact_level=_get_reported_level(level) if level else plan.fact_level,
-            )
+            body = omit_unneeded_reports(beat, plan, target.host)
+            request = copy_fields(RecordHeartbeat, body, peer=node.peer)
             try:
                 answer = self._send_request_to_peer(node, target, request, HeartbeatAnswer)
             except (RevokedError, NotAMemberError) as error:
@@ -459,6 +433,21 @@ class InProcessMesh:
                     answer, fact_level=reported, tells=tells, deployments=None
                 )
             node.ask(Service.HEARTBEAT, ReportHeartbeatReply(target.host, answer), Ack)
+
+    def _downgrade_heartbeat(self, host: str, beat: HeartbeatBody) -> HeartbeatBody:
+        """Clear the fields that the release which `host` simulates does not send."""
+        level = BASE_LEVEL if host in self.outdated else self.levels.get(host)
+        if not level:
+            return beat
+        return msgspec.structs.replace(
+            beat,
+            next_key=None if level == BASE_LEVEL else beat.next_key,
+            holder_key="" if host in self.outdated else beat.holder_key,
+            copies=None,
+            reporter=None,
+            deployments=None,
+            fact_level=_get_reported_level(level),
+        )
 
     def sync(self, node: InProcessNode) -> str:
         """Simulate the roster-sync worker until it is idle and return its last task name."""

@@ -14,7 +14,7 @@ import msgspec
 
 from broker.common.clock import wall_clock_s
 from broker.wire.cluster.signed_statements import SignedStatementGossip
-from broker.wire.mesh_api import HeartbeatBody
+from broker.wire.hosts.roster import HeartbeatBody
 from tests.support.lab.host import LabHost
 from tests.support.lab.machine import INTERFACE, derive_mac_address
 from tests.support.lab.mesh import OUTSIDER, LabMesh

@@ -41,14 +41,9 @@ from broker.wire.hosts.renewal import (
     StartCertificateInstall,
     StartRekey,
 )
-from broker.wire.hosts.roster import HeartbeatAnswer, RecordHeartbeat, WhoAmI
+from broker.wire.hosts.roster import HeartbeatAnswer, HeartbeatBody, RecordHeartbeat, WhoAmI
 from broker.wire.ids import Service
-from broker.wire.mesh_api import (
-    HeartbeatBody,
-    InstallCertificateBody,
-    KeyHolderProbeBody,
-    RekeyCSRRequestBody,
-)
+from broker.wire.mesh_api import InstallCertificateBody, KeyHolderProbeBody, RekeyCSRRequestBody
 from tests.support.polling import FOREVER_S, PATIENCE_S, eventually
 from tests.support.stub_broker import StubBroker
 from tests.support.workers.gateway_harness import LIMITS, GatewayHarness, active_member_whoami_reply

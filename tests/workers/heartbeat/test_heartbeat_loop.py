@@ -21,11 +21,11 @@ from broker.wire.events import RoleChanged
 from broker.wire.hosts.roster import (
     GetHeartbeatPlan,
     HeartbeatAnswer,
+    HeartbeatBody,
     HeartbeatPlan,
     ReportHeartbeatReply,
 )
 from broker.wire.ids import Service
-from broker.wire.mesh_api import HeartbeatBody
 from broker.wire.node import GetNode, NodeEndpoint
 from tests.support.polling import FOREVER_S, eventually
 from tests.support.stub_broker import StubBroker, make_unenrolled_node_view

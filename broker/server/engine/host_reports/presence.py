@@ -25,7 +25,7 @@ MISSED_RUNS_MAX = 3
 
 
 class MemberPresence(Body, frozen=True):
-    """A member's latest heartbeat. See `RecordHeartbeat` for the fields.
+    """A member's latest heartbeat. See `HeartbeatBody` for the fields.
 
     `went_silent` means that this node saw the next heartbeat become overdue.
     """

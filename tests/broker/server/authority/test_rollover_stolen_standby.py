@@ -150,8 +150,17 @@ def revoke_stolen_standby(mesh: RolloverMesh) -> None:
 
 def report_machine_key(mesh: RolloverMesh, peer: AuthenticatedPeer, key: str) -> None:
     """Send a heartbeat that reports this machine key."""
-    fields = (peer.serial, peer.not_after, "installed", None, wall_clock_s(), 0, 1)
-    beat = RecordHeartbeat(peer, mesh.pin, *fields, holder_key=key)  # type: ignore[arg-type]  # in order
+    beat = RecordHeartbeat(
+        mesh.pin,
+        peer.serial,
+        "installed",
+        wall_clock_s(),
+        0,
+        1,
+        peer.not_after,
+        holder_key=key,
+        peer=peer,
+    )
     mesh.primary().ask(Service.GATEWAY, beat, HeartbeatAnswer)
 
 
