@@ -167,6 +167,7 @@ class StorageError(MeshError):
 
     code = ErrorCode.STORAGE
     retryable = True
+    cause: str = ""  # `detail` without what it says about the request, if it does
 
 
 class DeadlineError(MeshError):
@@ -348,6 +349,13 @@ class SettingsError(MeshError):
     """A setting is unknown or has an invalid value."""
 
     code = ErrorCode.SETTINGS
+    cause: str = ""  # `detail` without the file's name, if it begins with that
+
+    @classmethod
+    def in_source(cls, source: str, cause: str, *, hint: str) -> "SettingsError":
+        error = cls(f"{source}: {cause}", hint=hint)
+        error.cause = cause
+        return error
 
 
 class PinMismatchError(MeshError):

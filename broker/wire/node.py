@@ -226,6 +226,7 @@ class OutageToleranceView(Body, frozen=True):
     guarantees to a member that renews on time; if it is below the budget, the budget is met only by
     chance. `advice` says what to change, if anything. `deployment` names the service or SSH server
     on `weakest` whose certificate expires first, and is empty if none precedes the member's own.
+    `service` is then the service's label, or empty for SSH. It is null from an older node.
     """
 
     budget_s: ids.Count
@@ -237,6 +238,7 @@ class OutageToleranceView(Body, frozen=True):
     advice: ids.Text = ""
     ends_first: ExpiringPart = "certificate"
     deployment: ids.Text = ""
+    service: ids.Text | None = None
 
 
 class GuestsSummary(Body, frozen=True):

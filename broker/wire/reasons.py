@@ -5,7 +5,6 @@ Give an error a reason when a caller treats it differently from other errors of 
 reused. An older node sends none. The reference lists them with their docstrings.
 """
 
-import re
 from enum import StrEnum
 
 
@@ -124,21 +123,3 @@ class Reason(StrEnum):
 
     TOTP_REJECTED = "totp.rejected"
     """The code for unlocking the CA key is wrong or was already used."""
-
-
-CONNECTION_REFUSED = "refused the connection"
-"""Part of the protocol: nodes relay a failed probe as text, and the receiver looks for this."""
-
-_RELEASED_WORDING = (
-    ("conflict", r"^\S+ needs a name", Reason.GUEST_NEEDS_NAME),
-    ("not_found", r"\n.*guest grant", Reason.SERVICE_NOT_GRANTED),
-    ("not_primary", r"\nuse \S+ \(", Reason.PRIMARY_ELSEWHERE),
-)
-
-
-def infer_from_released_wording(code: str, detail: str, hint: str) -> str:
-    """Return the reason of an error from a release that sends none, or "" if it is not known."""
-    for released_code, pattern, reason in _RELEASED_WORDING:
-        if code == released_code and re.search(pattern, f"{detail}\n{hint}"):
-            return reason
-    return ""

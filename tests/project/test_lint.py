@@ -40,18 +40,71 @@ def test_stale_names_and_paths_are_found(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("condition", "is_found"),
+    "source",
     [
-        ('"is locked" in error.detail', True),
-        ('hint.startswith(f"use {host} ")', True),
-        ('str(error) == "no such path"', True),
-        ("reason.startswith(MERGE_PREFIX)", True),
-        ('error.reason == "ca.locked"', False),
-        ('"BEGIN CERTIFICATE" in text', False),
+        '"is locked" in error.detail',
+        '"is locked" in anything',
+        '"locked" in str(error).lower()',
+        "name in problem.text",
+        'hint.startswith(f"use {host} ")',
+        "fact.evidence.endswith(mark)",
+        'str(error) == "no such path"',
+        'access.what != "SSH user"',
+        'step in {"roster", "takeover time"}',
+        "result == LOCAL_PHRASE",
+        "line.startswith(phrases.IMPORTED_PHRASE)",
+        "reason.startswith(prefix)",
+        'problem.text.partition("; ")',
+        'line.split("; ")',
+        'phrase.removeprefix("service ")',
+        'detail.removesuffix(f" ({hint})")',
+        'warning.rstrip(".")',
+        "summary.replace(old, new)",
+        'format_command(guest).removeprefix("certmesh")',
+        "detail[len(prefix) :]",
+        "re.search(pattern, error.detail)",
+        "re.split(pattern, hint)",
+        'PATTERN.sub("", message)',
+        "entry.warning == problem.text",
+        "detail not in reported",
+        "dict.fromkeys(one.hint for one in findings)",
+        "{one.detail for one in alerts}",
+        'said = error.detail; said.split(":")',
+        'match line:\n        case "is locked": pass',
     ],
 )
-def test_branch_on_wording_is_found(condition: str, *, is_found: bool) -> None:
-    assert any(branches.iter_branches(f"if {condition}: pass")) is is_found
+def test_reading_of_a_message_is_found(source):
+    tree = ast.parse(f'LOCAL_PHRASE = "the previous chain"\ndef read():\n    {source}')
+    assert [name for name, _ in branches.iter_branches(tree, {"IMPORTED_PHRASE"})] == ["read"]
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        'error.reason == "ca.locked"',
+        "reason in REVOKED_REASONS",
+        '"BEGIN CERTIFICATE" in text',
+        'file.text.split(",")',
+        'name.removeprefix("*.")',
+        "detail[:LENGTH_MAX]",
+        '"; ".join((detail, hint))',
+    ],
+)
+def test_code_and_input_are_not_taken_for_a_message(source):
+    assert not list(branches.iter_branches(ast.parse(source)))
+
+
+def test_exemption_covers_one_function_and_must_be_needed(tmp_path):
+    body = '(self): return "is locked" in self.detail'
+    files = {
+        "broker/a.py": f"class A:\n    def exempt{body}\n    def other{body}",
+        branches.READER: f"def read{body}",
+    }
+    write_files(tmp_path, files)
+    assert branches.find_errors(tmp_path, {"broker/a.py::A.exempt", "broker/a.py::gone"}) == [
+        "broker/a.py::A.other:3: 'is locked' in self.detail",
+        "broker/a.py::gone needs no exemption any more",
+    ]
 
 
 @pytest.mark.parametrize(

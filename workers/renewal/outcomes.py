@@ -67,6 +67,7 @@ class ServedCertificate(msgspec.Struct, frozen=True):
         issuer: The issuer's name.
         others: The other certificates of the same target.
         chain: Identifies the certificate with the intermediates that came with it.
+        has_previous_chain: The problem is that those intermediates have been replaced.
     """
 
     serial: str = ""
@@ -79,6 +80,7 @@ class ServedCertificate(msgspec.Struct, frozen=True):
     issuer: str = ""
     others: tuple["ServedCertificate", ...] = ()
     chain: str = ""
+    has_previous_chain: bool = False
 
 
 class ProbeResult(msgspec.Struct, frozen=True):
@@ -95,6 +97,7 @@ class ProbeResult(msgspec.Struct, frozen=True):
         description: The whole message, for a port that does not speak TLS.
         is_partial: Other clients of this port do get the expected certificate.
         is_unverified: No fault was seen, but the probe knows no real name under a wildcard.
+        has_previous_chain: The problem is that the port still sends replaced intermediates.
     """
 
     target: str
@@ -108,6 +111,7 @@ class ProbeResult(msgspec.Struct, frozen=True):
     description: str = ""
     is_partial: bool = False
     is_unverified: bool = False
+    has_previous_chain: bool = False
 
     @property
     def served(self) -> bool:
@@ -172,6 +176,7 @@ def _build_failed_result(
         faulty.problem if partner is not None or not faulty.serial else "",
         _describe_audience(faulty),
         rollback_helps=not is_deployed,
+        has_previous_chain=faulty.has_previous_chain,
     )
 
 
@@ -271,7 +276,7 @@ def describe_served_certificate_mismatch(probe: ProbeResult) -> str:
         return f"{target} serves an unrelated certificate{audience}: {probe.foreign_identity}"
     if not probe.problem:
         return f"{target} {STILL_SERVES} {serial}{audience}"
-    if probe.problem == PREVIOUS_CHAIN:
+    if probe.has_previous_chain:
         return f"{target} still serves {PREVIOUS_CHAIN}{audience}"
     if probe.served_serial == probe.expected_serial:
         return f"{target} serves the certificate{audience}, but clients reject it: {probe.problem}"

@@ -153,7 +153,7 @@ def fetch_served_certificate(
         is_quiet=parsed.is_quiet or port_budget.is_quiet(target),
     )
     if not chains:
-        return ServedCertificate(problem=error_text.removeprefix(f"{parsed.host}: "))
+        return ServedCertificate(problem=error_text)
     if len({chain.address for chain in chains}) == 1:
         chains = tuple(replace(chain, address="") for chain in chains)
     try:

@@ -41,7 +41,7 @@ from workers.renewal.deployment.records import (
 from workers.renewal.deployment.ssh_target import SSHTarget
 from workers.renewal.outcomes import DETAIL_LENGTH_MAX
 from workers.shared.loop import WorkerContext
-from workers.shared.push_renewal.report import format_error_with_hint
+from workers.shared.push_renewal.report import append_hint
 from workers.shared.ssh_krls import update_krls
 
 CHECK_INTERVAL_MS = 3_600_000
@@ -124,9 +124,7 @@ class SSHHostMaintainer:
         if not setup.is_complete or not usage.problem or (report.detail and not is_ignored):
             return report
         state = "stale" if is_ignored and report.state != "failed" else report.state
-        detail = f"{usage.problem} ({usage.hint})"[:DETAIL_LENGTH_MAX]
-        hint = usage.hint[:DETAIL_LENGTH_MAX]
-        return _mark_stale(replace(report, state=state, detail=detail, hint=hint))
+        return _mark_stale(_add_fault(replace(report, state=state), usage.problem, usage.hint))
 
     def _get_values_that_trigger_recheck(
         self, setup: SSHSetup, view: SSHTrustView, serial: str
@@ -227,10 +225,8 @@ class SSHHostMaintainer:
         result = self._deploy(server, answer.certificate, previous)
         if result.state == "served" and answer.needs_confirmation:
             self._request(SSHHostKeyBody(key.line, issued.serial, server.proofs))
-        hint = self._deployment_hint[:DETAIL_LENGTH_MAX] if result.detail else ""
-        return SSHHostReport(
-            result.state, result.detail, issued.serial, hint=hint, not_after=not_after
-        )
+        report = SSHHostReport(result.state, "", issued.serial, not_after=not_after)
+        return _add_fault(report, result.detail, self._deployment_hint) if result.detail else report
 
     def _deploy(self, server: SSHServer, certificate: str, previous: str) -> DeploymentHealth:
         """Have sshd serve the installed certificate."""
@@ -314,9 +310,16 @@ def _parse_if_usable(
 
 
 def _make_failed_ssh_host_report(error: errors.MeshError, before: SSHHostReport) -> SSHHostReport:
-    detail = format_error_with_hint(error)[:DETAIL_LENGTH_MAX]
-    hint = error.hint[:DETAIL_LENGTH_MAX]
-    return replace(before, state="failed", verdict="failed", detail=detail, hint=hint)
+    return _add_fault(replace(before, state="failed", verdict="failed"), error.detail, error.hint)
+
+
+def _add_fault(report: SSHHostReport, cause: str, hint: str) -> SSHHostReport:
+    return replace(
+        report,
+        detail=append_hint(cause, hint)[:DETAIL_LENGTH_MAX],
+        cause=cause[:DETAIL_LENGTH_MAX] if hint else "",
+        hint=hint[:DETAIL_LENGTH_MAX],
+    )
 
 
 def _mark_stale(report: SSHHostReport) -> SSHHostReport:

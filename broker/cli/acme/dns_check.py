@@ -5,6 +5,7 @@ fails.
 """
 
 from collections.abc import Iterator
+from typing import NamedTuple
 
 from broker.common.display.acme_address import DEFAULT_ACME_PORT
 from broker.common.display.dns_records import format_address_record
@@ -12,9 +13,16 @@ from broker.common.host.addresses import normalize_ip, resolve_name
 from broker.common.settings.advertised_addresses import filter_ip_literals
 from broker.wire.certificates.acme import ACMEEndpointsView
 
-DNSProblem = tuple[str, str]
 """A problem and a hint for fixing it."""
 MISSING_RECORD = "{name} does not resolve to {host}: ACME clients will fail if it is the primary"
+
+
+class DNSProblem(NamedTuple):
+    """A wrong or missing record. `omitted_host` is the key holder that lacks one, if any."""
+
+    detail: str
+    hint: str
+    omitted_host: str = ""
 
 
 def find_ca_dns_problems(endpoint: ACMEEndpointsView) -> Iterator[DNSProblem]:
@@ -47,21 +55,16 @@ def compare_dns_records(
             for addresses in holder_addresses.values()
             if addresses
         )
-        yield detail, f"add {records} to your DNS server; {syntax_hint}"
+        yield DNSProblem(detail, f"add {records} to your DNS server; {syntax_hint}")
         return
     for host, addresses in holder_addresses.items():
         if addresses and resolved.isdisjoint(addresses):
             detail = MISSING_RECORD.format(name=name, host=host)
-            yield (
-                detail,
-                (
-                    f"add {format_address_record(name, addresses[0])} to your DNS server; "
-                    f"{syntax_hint}"
-                ),
-            )
+            record = format_address_record(name, addresses[0])
+            yield DNSProblem(detail, f"add {record} to your DNS server; {syntax_hint}", host)
     for address in sorted(resolved.difference(*holder_addresses.values())):
         detail = f"{name} also resolves to {address}, which is not a CA host"
-        yield (
+        yield DNSProblem(
             detail,
             f"remove {format_address_record(name, address)} from your DNS server or /etc/hosts",
         )

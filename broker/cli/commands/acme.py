@@ -153,7 +153,7 @@ def show(ctx: CLIContext) -> None:
             f"this host's certificate does not include {address.name or 'the name of the CA'}: "
             f"{ctx.format_command('cert renew')}",
         )
-    for detail, remedy in () if ctx.json else find_ca_dns_problems(endpoint):
+    for detail, remedy, _ in () if ctx.json else find_ca_dns_problems(endpoint):
         ctx.screen.warn(ProblemCode.ACME_DNS, f"{detail}: {remedy}")
 
 

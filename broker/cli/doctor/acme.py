@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from broker.cli.acme.dns_check import MISSING_RECORD, find_ca_dns_problems, format_enable_acme_hint
+from broker.cli.acme.dns_check import find_ca_dns_problems, format_enable_acme_hint
 from broker.cli.doctor import health
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
@@ -37,9 +37,9 @@ def _check_dns(node: DoctorContext, acme: ACMEEndpointsView) -> Iterator[Finding
     """Yield the records that standbys miss, and then what only this host's lookup shows."""
     problems = health.list_for_check(node, NAME)
     yield from (health.to_finding(NAME, problem) for problem in problems)
-    reported = {MISSING_RECORD.format(name=acme.name, host=p.subject) for p in problems}
-    for detail, hint in find_ca_dns_problems(acme):
-        if detail not in reported:
+    reported = {problem.subject for problem in problems}
+    for detail, hint, omitted_host in find_ca_dns_problems(acme):
+        if omitted_host not in reported:
             yield Finding(NAME, "warn", detail, hint)
 
 

@@ -132,14 +132,14 @@ def _find_tops(wanted: Sequence[FileOwnerAndMode], files: Sequence[FileOwnerAndM
 
 def _format_owner(uid: int) -> str:
     """Return an owner as `chown` accepts it."""
-    return _lookup_user_name(uid).removeprefix("uid ")
+    return _lookup_user_name(uid, unknown="{}")
 
 
-def _lookup_user_name(uid: int) -> str:
+def _lookup_user_name(uid: int, unknown: str = "uid {}") -> str:
     try:
         return pwd.getpwuid(uid).pw_name
     except KeyError:
-        return f"uid {uid}"
+        return unknown.format(uid)
 
 
 def _scan_node_files(paths: Paths, settings: Settings) -> Iterator[FileOwnerAndMode]:

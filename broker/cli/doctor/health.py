@@ -6,7 +6,7 @@ from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
 from broker.cli.terminal.check_output import State
 from broker.common.display import health
-from broker.common.display.dns_records import OMITS_STANDBY
+from broker.wire import released_wording
 from broker.wire.monitoring.problems import Action, HealthProblem, ProblemCode
 
 NAME = "health"
@@ -68,10 +68,11 @@ def _find_check(node: DoctorContext, problem: HealthProblem) -> str | None:
     host = node.status.node.host
     if problem.code == ProblemCode.MEMBER_RENEWAL_OVERDUE and problem.subject == host:
         return "certificate"
-    if problem.code == ProblemCode.STANDBY_INCOMPLETE and OMITS_STANDBY in problem.text:
+    is_gap = problem.code == ProblemCode.STANDBY_INCOMPLETE
+    if is_gap and released_wording.omits_standby(problem.text):
         return "acme"
     others = (e for e in node.status.deployments if e.kind != "host" or e.host != host)
-    if any(entry.warning == problem.text for entry in others):
+    if any(health.is_about(problem, entry) for entry in others):
         return "deployments"
     return CHECK_BY_CODE.get(problem.code)
 

@@ -16,8 +16,7 @@ def check_service_names(node: DoctorContext) -> Iterator[Finding]:
         return
     directory = service_files.find_directory(node.paths, node.membership.host)
     servers = service_dns.read_servers(node.settings, directory)
-    for problem in wildcards.list_problems(name for one in servers for name in one.names):
-        detail, _, hint = problem.text.partition("; ")
-        yield Finding(NAME, "note", detail, hint)
+    if wildcards.list_problems(name for one in servers for name in one.names):
+        yield Finding(NAME, "note", wildcards.REJECTION, wildcards.REMEDY)
     for note in service_dns.find_notes(servers):
         yield Finding(NAME, "note", note.detail, note.hint)

@@ -127,9 +127,8 @@ def check_sources(node: DoctorContext) -> Iterator[Finding]:
 def check_units(node: DoctorContext) -> Iterator[Finding]:
     """Warn about each unit that `--reload` restarts. A stopped unit may be stopped on purpose."""
     for config in _read_configs(node):
-        for code, warning in unit_warnings.find(config):
+        for code, detail, hint in unit_warnings.find(config):
             if code == ProblemCode.SERVICE_RESTARTS:
-                detail, _, hint = warning.partition("; ")
                 yield Finding("units", "warn", detail, hint)
 
 

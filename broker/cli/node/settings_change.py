@@ -152,7 +152,7 @@ def _parse_new_settings(text: str, file: Path, *, was_valid: bool) -> Settings:
     except SettingsError as error:
         advice = "correct the value" if was_valid else f"correct every error in {file} at once"
         raise SettingsError(
-            error.detail.removeprefix(f"{file}: "),
+            error.cause or error.detail,
             hint=f"{advice} and try again; nothing was changed",
         ) from None
     return parse_settings_text(text, file)

@@ -82,12 +82,14 @@ def parse_toml(text: str, source: str) -> dict[str, Any]:
     try:
         values = toml_parsing.parse_strict_toml(text)
     except tomllib.TOMLDecodeError as error:
-        raise SettingsError(f"{source}: {error}", hint="fix the file and try again") from None
+        raise SettingsError.in_source(
+            source, str(error), hint="fix the file and try again"
+        ) from None
     for name, value in values.items():
         tables = value if name == "hook" and isinstance(value, list) else [value]
         if not all(isinstance(table, dict) for table in tables):
-            raise SettingsError(
-                f"{source}: {name} is not a section", hint="fix the file and try again"
+            raise SettingsError.in_source(
+                source, f"{name} is not a section", hint="fix the file and try again"
             )
     return values
 

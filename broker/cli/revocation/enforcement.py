@@ -21,6 +21,7 @@ from broker.common.errors import DeadlineError, MeshError, NotFoundError
 from broker.common.text import abbreviate_list
 from broker.wire.certificates.inventory import HolderKind
 from broker.wire.monitoring.problems import ProblemCode
+from broker.wire.people.access import AccessKind
 from broker.wire.people.dashboard import ListDashboardGrants
 from broker.wire.reasons import Reason
 from broker.wire.revocation import enforcement as wire
@@ -321,7 +322,7 @@ class Report:
         warned = {(one["code"], one["subject"]) for one in self._ctx.screen.problems}
         for access in found:
             if access.name not in self._keep and (
-                access.what != "SSH user"
+                access.kind != AccessKind.SSH_USER
                 or (ProblemCode.LOGIN_KEY_REMAINS, access.name) not in warned
             ):
                 report_remaining(self._ctx, access)

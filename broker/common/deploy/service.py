@@ -12,6 +12,7 @@ import msgspec
 from broker.common.deploy.messages import Destination, Source
 from broker.common.errors import MalformedMessageError
 from broker.common.runtime.unsafe_dirs import read_file_in_untrusted_directory
+from broker.wire import released_wording
 from broker.wire.certificates.deployments import DeploymentReport
 from broker.wire.certificates.guests import GuestUse, KeyType
 from broker.wire.hostname import is_dns_name
@@ -264,6 +265,17 @@ class ServiceStatus(msgspec.Struct, frozen=True):
     is_withdrawn: bool = False
     is_paused: bool = False
     source_fault_at: Count = 0
+
+    @property
+    def remedy(self) -> str:
+        return self.report.remedy or self.hint
+
+    @property
+    def fault(self) -> str:
+        """The report's detail without `remedy`. An older worker saved only the two together."""
+        if self.report.parts:
+            return self.report.parts.cause
+        return released_wording.strip_hint(self.report.detail, self.remedy)
 
 
 def read_saved(directory: Path, label: str) -> SavedService | None:

@@ -3,8 +3,6 @@
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-OMITS_STANDBY = "does not resolve to it"
-"""How a standby of any release reports that the CA's name lacks its record. A gap has no code."""
 _DNSMASQ = "dnsmasq, Pi-hole"
 _UNBOUND = "Unbound, OPNsense"
 

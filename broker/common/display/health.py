@@ -1,11 +1,13 @@
 """Present the broker's list of problems, and complete that of a broker of an older release."""
 
 from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from broker.common.display import standby_text
 from broker.common.duration import format_duration
+from broker.wire import released_wording
 from broker.wire.certificates.deployments import Deployment
 from broker.wire.cluster.failover import StandbyListEntry, get_state_code
 from broker.wire.monitoring.problems import Action, HealthProblem, ProblemCode, build_problem
@@ -50,7 +52,8 @@ def format_remedy(problem: HealthProblem) -> str:
     action = problem.action
     origin = f"on {problem.node}: " if problem.node else ""
     if action is None:
-        return "" if problem.remedy.removeprefix(origin) in problem.text else problem.remedy
+        remedy = released_wording.strip_host(problem.remedy, problem.node)
+        return "" if released_wording.includes(problem.text, remedy) else problem.remedy
     if action.host == problem.node:
         return origin + replace(action, host="").text
     return action.text
@@ -65,13 +68,21 @@ def describe_deployment(code: str, entry: Deployment) -> HealthProblem:
         summary=entry.summary or entry.problem,
         detail=entry.detail if entry.summary else "",
         action=entry.action,
+        deployment=entry.key,
     )
+
+
+def is_about(problem: HealthProblem, entry: Deployment) -> bool:
+    """Return whether a problem in this node's own list describes the deployment."""
+    if problem.deployment:
+        return problem.deployment == entry.key and not problem.node
+    return released_wording.is_warning_of(problem.text, entry.warning)
 
 
 def is_listed_as_request(view: StatusView, entry: Deployment) -> bool:
     """Return whether the broker lists a waiting service only as its request for approval."""
     has_request = any(p.code == ProblemCode.APPROVAL_PENDING for p in view.problems)
-    is_listed = any(entry.warning.startswith(p.text) for p in view.problems)
+    is_listed = any(is_about(p, entry) for p in view.problems)
     return entry.state == "waiting" and has_request and not is_listed
 
 
@@ -162,31 +173,36 @@ def list_reported_problems(view: StatusView) -> tuple[HealthProblem, ...]:
     )
 
 
-def _classify_released_warning(text: str, view: StatusView) -> ProblemCode:
-    """Recognize the few warnings that callers act on, by the wording of releases without codes."""
+def _classify_released_warning(text: str, view: StatusView) -> str:
     powers = view.node.powers
-    if "is locked" in text and view.node.ca == "locked":
-        return ProblemCode.CA_LOCKED
-    if "been silent" in text:
-        return ProblemCode.PRIMARY_SILENT
-    if "no certificate" in text:
-        return ProblemCode.CERTIFICATE_MISSING
-    if powers not in standby_text.UNRESTRICTED_POWERS and powers in text:
-        return ProblemCode.PRIMARY_RESTRICTED
-    return ProblemCode.STATUS_UNCLASSIFIED
+    restriction = "" if powers in standby_text.UNRESTRICTED_POWERS else powers
+    return released_wording.infer_warning_code(
+        text, restriction, is_locked=view.node.ca == "locked"
+    )
 
 
-def name_first_expiring_deployment(view: StatusView) -> str:
-    """Name the service or SSH server that sets `survives_until`, or return "" if a host does."""
-    if view.outage is not None:
-        return view.outage.deployment
+class ExpiringDeployment(NamedTuple):
+    """A service of `host`, or its SSH server if `service` is empty."""
+
+    host: str
+    service: str
+
+
+def find_first_expiring_deployment(view: StatusView) -> ExpiringDeployment | None:
+    """Return the service or SSH server that sets `survives_until`, or None if a host does."""
+    if (outage := view.outage) is not None:
+        if not outage.deployment:
+            return None
+        service = outage.service
+        if service is None:
+            service = released_wording.parse_outage_service(outage.deployment)
+        return ExpiringDeployment(outage.weakest, service)
     if view.own is None or view.own.survives_until == view.survives_until:
-        return ""
+        return None
     for entry in view.deployments:
         if entry.kind != "host" and entry.not_after == view.survives_until:
-            name = "SSH" if entry.kind == "ssh" else f"service {entry.name}"
-            return f"{name} on {entry.host}"
-    return ""
+            return ExpiringDeployment(entry.host, "" if entry.kind == "ssh" else entry.name)
+    return None
 
 
 def get_primary_unresponsive_duration_s(view: StatusView, tick_ms: int) -> int:

@@ -2,31 +2,15 @@
 
 from collections.abc import Callable
 
+from broker.wire import released_wording
 from broker.wire.reasons import Reason
 
-NAME_LOST_REASONS = {
-    "restored": "the primary {host} was restored from a backup",
-    "hostname": "another host called {host} was enrolled before it",
-}
-"""Why a journal merge gave a host's name to another host, keyed by merge rule.
-
-These phrases are stored in revocation reasons and matched by `says_name_is_taken`. Do not reword
-them.
-"""
-NAME_TAKEN_REASON = "another machine is called {host} now"
-"""The revocation reason used when an operator enrolled another host under the same name."""
 REVOKED_REASONS = frozenset({Reason.MEMBER_REVOKED, Reason.MEMBER_NAME_TAKEN})
 
 
 def describe_rejection(reason: str) -> str:
     """Return the state of a host that the mesh rejects. One that a restore lost is not revoked."""
     return "revoked" if reason in REVOKED_REASONS else "rejected by the mesh"
-
-
-def says_name_is_taken(host: str, text: str) -> bool:
-    """Match the wording of a stored revocation, or of an older release that sends no reason."""
-    phrases = (NAME_TAKEN_REASON, *NAME_LOST_REASONS.values())
-    return any(phrase.format(host=host) in text for phrase in phrases)
 
 
 def is_named_after(host: str, hostname: str) -> bool:
@@ -50,7 +34,7 @@ def format_rejoin_hint(
         reason: The `Reason` of that error, if any.
         command: Turns arguments into a full command line for that host.
     """
-    if reason == Reason.MEMBER_NAME_TAKEN or says_name_is_taken(host, detail):
+    if reason == Reason.MEMBER_NAME_TAKEN or released_wording.says_name_is_taken(host, detail):
         # A --rejoin invite would revoke the host that now has the name.
         name = f"{host}-{member_id[:4]}"
         invite = f"certmesh invite create {name}"

@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from broker.common.display import vocabulary
 from broker.common.duration import format_age
 from broker.common.units import UnixSeconds
+from broker.wire import released_wording
 from broker.wire.cluster.failover import StandbyListEntry, StandbyListView, get_state_code
 from broker.wire.monitoring.sharing import FailoverGap
 
@@ -85,9 +86,9 @@ def describe_cut_off_members(holder: StandbyListEntry) -> str:
 
 def format_standby_state(holder: StandbyListEntry) -> str:
     """Format a standby's state and reason without repeating the state: `lagging: row 1`."""
-    if holder.reason.startswith(f"{holder.state} "):
-        return holder.reason  # already a full phrase: `unreachable at 192.0.2.7:7643: ...`
-    reason = holder.reason.removeprefix(holder.state).lstrip(": ")
+    if released_wording.is_whole_phrase(holder.reason, holder.state):
+        return holder.reason
+    reason = released_wording.strip_state(holder.reason, holder.state)
     return f"{get_state_word(holder)}: {reason}" if reason else get_state_word(holder)
 
 

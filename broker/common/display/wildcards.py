@@ -8,13 +8,14 @@ from broker.wire.monitoring.problems import Problem, ProblemCode
 
 REJECTED = "*.home.arpa"
 """Chromium treats `home.arpa` as a public suffix. The CA itself refuses `*.lan` and the like."""
-_REMEDY = "list each name, or use a subdomain such as '*.apps.home.arpa'"
+REJECTION = f"Chromium-based browsers reject {REJECTED}"
+REMEDY = "list each name, or use a subdomain such as '*.apps.home.arpa'"
 
 
 def list_problems(names: Iterable[str]) -> tuple[Problem, ...]:
     if REJECTED not in names:
         return ()
-    text = f"Chromium-based browsers reject {REJECTED}; {_REMEDY}"
+    text = f"{REJECTION}; {REMEDY}"
     return (Problem(ProblemCode.NAME_WILDCARD_REJECTED, text, REJECTED),)
 
 
@@ -39,5 +40,5 @@ def check_guest(view: GuestView, now: int, *, has_new_domains: bool = False) -> 
 def _check_domains(domains: tuple[str, ...]) -> tuple[Problem, ...]:
     if not is_name_within_domains(REJECTED.removeprefix("*."), domains):
         return ()
-    text = f"the client may order {REJECTED}, which Chromium-based browsers reject; {_REMEDY}"
+    text = f"the client may order {REJECTED}, which Chromium-based browsers reject; {REMEDY}"
     return (Problem(ProblemCode.NAME_WILDCARD_REJECTED, text, REJECTED),)

@@ -59,6 +59,7 @@ def fetch_presented_chains(
 
     `timeout_s` is as in `fetch_certificate_chain`, and `total_s` limits all connections together.
     If the server `is_quiet`, one refusal of a key type counts for all its names and addresses.
+    An error begins with its address, unless the target is that address.
     """
     deadline_ms = boottime_ms() + int(total_s * 1000)
     refusals = {} if refusals is None else refusals
@@ -77,7 +78,8 @@ def fetch_presented_chains(
         try:
             chain = fetch(address)
         except OSError as error:
-            errors.append(f"{address}: {_describe_error(error)}")
+            place = "" if address == target.host else f"{address}: "
+            errors.append(place + _describe_error(error))
             continue
         chains.append(PresentedChain(address, chain))
         key = (replace(target, host=address), server_name, hash(chain[0]))

@@ -122,8 +122,7 @@ def parse_with_environment(
         for variable in variables:
             others = {name: environ[name] for name in variables if name != variable}
             if _find_error(apply_environment_overrides(raw, others), source) != error.detail:
-                reason = error.detail.removeprefix(f"{source}: ")
-                raise _build_variable_error(variable, reason) from None
+                raise _build_variable_error(variable, error.cause) from None
         raise
 
 
@@ -164,7 +163,7 @@ def parse_settings(raw: Mapping[str, Any], source: str) -> Settings:
         reason = str(error)
         if error.__cause__ and (found := re.fullmatch(r"(.*) - at `\$\.(\w+)`", reason)):
             reason = f"in [{found[2]}], {found[1]}"  # from the section's own check
-        raise SettingsError(f"{source}: {reason}", hint=_suggest_fix(str(error))) from None
+        raise SettingsError.in_source(source, reason, hint=_suggest_fix(str(error))) from None
 
 
 def _suggest_fix(error: str) -> str:

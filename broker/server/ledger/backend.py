@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Protocol
 
-from broker.common.errors import MeshError
+from broker.common.errors import MeshError, StorageError
 from broker.common.runtime.wakeup import PollWakeupEvent
 from broker.server.ledger.rows import JournalHead, JournalRow, LeaderLeaseRow
 
@@ -17,8 +17,6 @@ Parameters = Sequence[Any]
 ServeReads = Callable[[PollWakeupEvent], None]
 """Callback that serves read requests until the wakeup is set."""
 
-NOTHING_WRITTEN = "; nothing was written"
-"""Suffix of the error message for a failed write."""
 LOCAL = "local"
 """The address of a database server that is on this machine."""
 
@@ -182,3 +180,9 @@ class Backend(Protocol):
 
     def record_read_failure(self) -> None:
         """Record that a read failed."""
+
+
+def build_write_error(cause: str, *, hint: str) -> StorageError:
+    error = StorageError(f"{cause}; nothing was written", hint=hint)
+    error.cause = cause
+    return error

@@ -100,6 +100,10 @@ class Store:
         self._backend.close()
 
     @property
+    def display_location(self) -> str:
+        return self._backend.display_location
+
+    @property
     def _connection(self) -> Connection:
         return self._backend.connection
 

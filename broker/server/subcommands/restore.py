@@ -14,6 +14,7 @@ key; see `server.cluster.backup.rehearsal`.
 
 import os
 import secrets
+import shlex
 import shutil
 import sys
 import tempfile
@@ -349,7 +350,7 @@ def _build_result_from_backup(
 
 
 def _is_for_service(step: ReplacementStep) -> bool:
-    return step.command.startswith("certmesh cert ")
+    return shlex.split(step.command)[1] == "cert"
 
 
 def _read_settings_file(backup: ExtractedBackup) -> str:

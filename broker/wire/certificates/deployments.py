@@ -4,7 +4,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
-from broker.wire import ids
+from broker.wire import ids, released_wording
 from broker.wire.base import Body, Reply, Request
 from broker.wire.hosts.replacement import ServiceSetup
 from broker.wire.monitoring.problems import Action, HealthProblem
@@ -91,6 +91,13 @@ class ServiceRenewal(Body, frozen=True):
 ServiceRenewals = Annotated[tuple[ServiceRenewal, ...], Meta(max_length=DEPLOYMENTS_MAX)]
 
 
+class DetailParts(Body, frozen=True):
+    """What is wrong with a service, and what to do. A source's remedy is in its `SourceFault`."""
+
+    cause: ids.Text
+    hint: ids.Text = ""
+
+
 class DeploymentReport(Body, frozen=True):
     """The state of one service certificate on the node that deploys it.
 
@@ -115,6 +122,9 @@ class DeploymentReport(Body, frozen=True):
     `source` is null unless another program renews the certificate, which the CA then knows nothing
     about. `sites` is null from an older node, or if there is no room for it. `answered` is the ID
     of the last `ServiceRenewal` that has a result.
+
+    `parts` is null unless `detail` includes a remedy. It is also null from an older node, or if
+    there is no room for it.
     """
 
     label: ids.Host
@@ -138,6 +148,22 @@ class DeploymentReport(Body, frozen=True):
     source: SourceReport | None = None
     sites: Annotated[tuple[SiteReport, ...], Meta(max_length=SITES_MAX)] | None = None
     answered: ids.Hex = ""
+    parts: DetailParts | None = None
+
+    @property
+    def remedy(self) -> str:
+        """The advice that `fault` leaves out, other than the source's."""
+        return self.parts.hint if self.parts else self.approval_hint
+
+    @property
+    def fault(self) -> str:
+        """`detail` without the advice."""
+        if self.parts:
+            return self.parts.cause
+        detail = released_wording.strip_hint(self.detail, self.remedy)
+        if self.source and (fault := self.source.fault):
+            return released_wording.strip_source_remedy(detail, fault.reason, fault.remedy)
+        return detail
 
     @property
     def needs_ca_at(self) -> ids.UnixSeconds | None:
@@ -275,6 +301,10 @@ class Deployment(Body, frozen=True):
     """The certificate file that another program renews, or empty if the mesh's CA issues it."""
     issuer: ids.Text = ""
     """Who issued the certificate from `source`."""
+
+    @property
+    def key(self) -> str:
+        return f"{self.host}/{self.kind}/{self.name}"
 
     @property
     def action(self) -> Action:

@@ -158,14 +158,6 @@ class RenewalFailed(JournalRecord, frozen=True, tag="certificate.renewal_failed"
     detail: Text
 
 
-MERGE_REASON_PREFIX = "merge: "
-"""Prefix of the reason when a merge revoked a member.
-
-The host is not at fault and may be told why. Stored records have no other mark, so this is a part
-of their format and not wording.
-"""
-
-
 class MemberRevoked(JournalRecord, frozen=True, tag="member.revoked"):
     """A member and all its certificates were permanently revoked.
 

@@ -58,6 +58,9 @@ class HealthProblem(Problem, frozen=True):
 
     The parts of `text` are also fields: `summary` says what is wrong, `detail` is the underlying
     error, if any, and `action` says what to do. Releases up to 0.4.0 do not send them.
+
+    `deployment` is the `Deployment.key` of the entry that the problem describes, if any. Releases
+    up to 0.6.0 do not send it.
     """
 
     severity: ids.Text = "warning"
@@ -67,6 +70,7 @@ class HealthProblem(Problem, frozen=True):
     summary: ids.Text = ""
     detail: ids.Text = ""
     action: Action | None = None
+    deployment: ids.Text = ""
 
 
 PROBLEMS_MAX = 50

@@ -4,7 +4,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
-from broker.wire import ids
+from broker.wire import ids, released_wording
 from broker.wire.authority.policy import Patterns
 from broker.wire.base import Body
 
@@ -111,6 +111,7 @@ class SSHHostReport(Body, frozen=True):
     so a revocation is enforced only where it is `yes`. `detail` explains a `no`. `allow` is null
     from an older node, or if there are too many.
     `hint` repeats the advice at the end of `detail`. Up to 0.4.0, only a failure has one.
+    `cause` is then the rest of `detail`, and is empty from an older node.
     `state` is that of the host certificate alone, and `verdict` that of the whole setup. It is null
     from an older node, and before the first check. So is `not_after`, the certificate's expiry.
     """
@@ -129,11 +130,12 @@ class SSHHostReport(Body, frozen=True):
     hint: ids.Text = ""
     verdict: ids.DeploymentState | None = None
     not_after: ids.UnixSeconds | None = None
+    cause: ids.Text = ""
 
     @property
     def fault(self) -> str:
-        """`detail` without `hint`, which the result of a rollback may follow."""
-        return self.detail.replace(f" ({self.hint})", "")
+        """`detail` without `hint`."""
+        return self.cause or released_wording.strip_hint(self.detail, self.hint)
 
 
 UNCHECKED = SSHHostReport("unknown")

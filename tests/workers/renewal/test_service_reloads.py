@@ -274,7 +274,7 @@ def test_trust_files_are_always_copied_but_loaded_only_if_that_matters(
 
 def test_warnings_name_unchosen_restarts_and_a_unit_that_is_not_running(systemd):
     def find(**options):
-        return list(dict(unit_warnings.find(ServiceDescription("a", unit="app", **options))))
+        return [w.code for w in unit_warnings.find(ServiceDescription("a", unit="app", **options))]
 
     assert (find(), find(restart=True)) == ([ProblemCode.SERVICE_RESTARTS], [])
     systemd.properties["app"] = ("ActiveState=inactive", "CanReload=yes")

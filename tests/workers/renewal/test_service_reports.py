@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from broker.common.deploy.messages import DeployResult
 from broker.common.deploy.service import STATUS_FILE, read_status
 from broker.common.errors import ApprovalDeniedError, ApprovalPendingError
-from broker.wire.certificates.deployments import judge_report
+from broker.wire.certificates.deployments import DetailParts, judge_report
 from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.tls_devices import TLSDevice
 from tests.support.workers.service_cert_harness import (
@@ -254,3 +254,4 @@ def test_report_says_how_to_approve_a_pending_request(harness, is_new):
     harness.add(names=("docs.home.internal",))
     report = harness.report
     assert (report.detail, report.approval_hint) == (f"it needs approval ({hint})", hint)
+    assert report.parts == DetailParts("it needs approval", hint)

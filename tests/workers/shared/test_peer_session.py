@@ -210,13 +210,13 @@ def test_peer_unreachable_error_lists_every_address_tried(mtls_session: PeerSess
 @pytest.mark.parametrize("said", ["No route to host", "Network is unreachable"])
 def test_describe_request_error_summarizes_routing_errors(said: str) -> None:
     error = requests.ConnectionError(f"Max retries exceeded (Caused by X('[Errno 113] {said}'))")
-    reason = describe_request_error(error, OutboundRequest("GET", None, 1.0))
+    reason, _ = describe_request_error(error, OutboundRequest("GET", None, 1.0))
     assert reason == f"is unreachable ({said.lower()})"
 
 
 def test_describe_request_error_quotes_only_the_cause_of_another_system_error() -> None:
     error = requests.ConnectionError("Max retries (Caused by X('[Errno 22] Invalid argument'))")
-    reason = describe_request_error(error, OutboundRequest("GET", None, 1.0))
+    reason, _ = describe_request_error(error, OutboundRequest("GET", None, 1.0))
     assert reason == "failed: Invalid argument"
 
 

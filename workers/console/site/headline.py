@@ -10,8 +10,8 @@ import msgspec
 from broker.common.display.health import (
     collect_health_problems,
     describe_unknown_mesh,
+    find_first_expiring_deployment,
     get_primary_unresponsive_duration_s,
-    name_first_expiring_deployment,
 )
 from broker.common.display.rejoin_hint import describe_rejection
 from broker.common.display.standby_text import get_state_word, list_standbys, list_unready_standbys
@@ -76,8 +76,9 @@ def _describe_current_outage(status: StatusView, tick_ms: int) -> StatusHeadline
         text = f"This host is {describe_rejection(node.put_out_reason)}."
         return StatusHeadline(text, "bad", f"{node.put_out}.")
     if until is not None and until <= status.now:
-        if deployment := name_first_expiring_deployment(status):
-            text = f"The certificate of {deployment.removeprefix('service ')} has expired."
+        if deployment := find_first_expiring_deployment(status):
+            name = deployment.service or "SSH"
+            text = f"The certificate of {name} on {deployment.host} has expired."
             return StatusHeadline(text, "bad", "Clients reject it.")
         source = status.outage or status.own
         part = "certificate" if source is None else source.ends_first

@@ -94,7 +94,7 @@ class SSHTarget:
         is_broken = not self._problem and not (
             self.previous_serial and sshd.serves(self._endpoint, self._previous)
         )
-        description = f"{self._problem or self._mismatch} ({self.hint})"
+        description = self._problem or self._mismatch
         return [ProbeResult(name, "", serial, rollback_helps=is_broken, description=description)]
 
     def roll_back(self, cause: str) -> tuple[str, str]:  # noqa: ARG002 (the protocol)

@@ -10,6 +10,7 @@ from broker.common.errors import MeshError
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
 from broker.common.settings.sections import RenewalSettings
+from broker.wire import released_wording
 from broker.wire.console_api import HookRun
 from workers.renewal import outcomes
 from workers.renewal.deployment.observer import DeploymentObserver
@@ -88,7 +89,7 @@ class TLSTarget(msgspec.Struct):
         what = next((run.step for run in again if isinstance(run, outcomes.FailedStep)), "hook")
         messages = dict.fromkeys(
             f"the {what} also fails with the previous certificate"
-            if text in cause
+            if released_wording.includes(cause, text)
             else f"after the rollback, {text}"
             for text in map(outcomes.describe_hook_failure, again)
         )

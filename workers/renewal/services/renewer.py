@@ -36,7 +36,6 @@ from workers.renewal.services.site_tracker import SiteTracker
 from workers.renewal.services.supplier import IssueCertificate, Request
 from workers.renewal.services.task import RecurringTask
 from workers.shared.certificates.crl_lookup import CRL_FILE, is_serial_revoked
-from workers.shared.push_renewal.report import format_error_with_hint
 
 RENEWAL_CHECK_MS = 600_000
 """How often the stored files are checked for damage, if nothing else is due."""
@@ -392,22 +391,27 @@ class ServiceRenewer:
         if fault := self._supplier.find_fault():
             yield fault
         if self._check.error:
-            yield reports.Fault("failed", self._check.step, self._check.error)
+            yield reports.Fault(
+                "failed", self._check.step, self._check.error, hint=self._check.hint
+            )
         if record is not None:
             yield from self._iter_crl_test_faults()
         container = self._hooks.container
         if not container.successor and (outage := container.problem or self._sites.silence):
             yield reports.Fault("waiting", "reload", outage, is_down=True)
-        if awaits_more and not self._renewal.error:
+        error = self._supplier.names_error
+        if error and awaits_more and not self._renewal.error:
             yield reports.Fault(
-                "waiting", "", self._describe_names_error(), approval_hint=self._get_approval_hint()
+                "waiting", "", error.detail, approval_hint=error.hint, hint=error.hint
             )
 
     def _iter_trust_faults(self, record: DeploymentHealth | None) -> Iterator[reports.Fault]:
         if not self._trust.error:
             return
         if record is None or record.state != "failed":
-            yield reports.Fault("failed", self._trust.step, self._trust.error)
+            yield reports.Fault(
+                "failed", self._trust.step, self._trust.error, hint=self._trust.hint
+            )
         elif self._misses_revocations:  # the record has the same cause
             yield reports.Fault("failed", self._trust.step, OLD_CRL)
 
@@ -433,18 +437,13 @@ class ServiceRenewer:
     def _iter_issuance_faults(
         self, record: DeploymentHealth | None, *, awaits_more: bool
     ) -> Iterator[reports.Fault]:
-        names_error = "" if awaits_more else self._describe_names_error()
-        if error := self._renewal.error or names_error:
-            supplier = self._supplier
-            is_refused = supplier.is_withdrawn or isinstance(supplier.names_error, REFUSALS)
-            state: DeploymentState = "failed" if is_refused or record else "waiting"
-            hint = "" if self._renewal.error else self._get_approval_hint()
-            yield reports.Fault(state, "issue", error, approval_hint=hint)
-
-    def _get_approval_hint(self) -> str:
-        error = self._supplier.names_error
-        return error.hint if error and self._supplier.awaits_approval() else ""
-
-    def _describe_names_error(self) -> str:
-        error = self._supplier.names_error
-        return format_error_with_hint(error) if error else ""
+        supplier = self._supplier
+        is_refused = supplier.is_withdrawn or isinstance(supplier.names_error, REFUSALS)
+        state: DeploymentState = "failed" if is_refused or record else "waiting"
+        if self._renewal.error:
+            yield reports.Fault(state, "issue", self._renewal.error, hint=self._renewal.hint)
+        elif (error := supplier.names_error) and not awaits_more:
+            approval_hint = error.hint if supplier.awaits_approval() else ""
+            yield reports.Fault(
+                state, "issue", error.detail, approval_hint=approval_hint, hint=error.hint
+            )

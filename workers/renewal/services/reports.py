@@ -28,6 +28,7 @@ from broker.wire.certificates.deployments import (
     DeploymentReport,
     DeploymentState,
     DeploymentStep,
+    DetailParts,
     SourceFault,
     SourceReport,
     StoredCertificate,
@@ -37,6 +38,7 @@ from workers.renewal.deployment.records import DeploymentHealth
 from workers.shared.certificates.keyless_store import read_chain_id
 from workers.shared.certificates.store import CertificateStore
 from workers.shared.certificates.versions import READ_ERRORS
+from workers.shared.push_renewal.report import append_hint
 
 _RESTORED = {
     "unknown": "",
@@ -56,6 +58,7 @@ class Fault(msgspec.Struct, frozen=True):
     approval_hint: str = ""
     successor: str = ""
     of_source: SourceFault | None = None
+    hint: str = ""
 
 
 def build(
@@ -91,17 +94,29 @@ def build(
     if not faults:
         return replace(report, verdict=report.state)
     first = faults[0]
-    detail = "; ".join(f.text for f in faults)[: outcomes.DETAIL_LENGTH_MAX]
+    detail = "; ".join(append_hint(f.text, f.hint) for f in faults)[: outcomes.DETAIL_LENGTH_MAX]
     return replace(
         report,
         verdict=first.state,
         step=first.step,
         detail=detail,
+        parts=_separate_remedy(faults),
         is_down=first.is_down,
         fails_crl_test=first.fails_crl_test,
         approval_hint=first.approval_hint if len(faults) == 1 else "",
         successor=first.successor[:SUCCESSOR_LENGTH_MAX],
     )
+
+
+def _separate_remedy(faults: list[Fault]) -> DetailParts | None:
+    first, *others = faults
+    if first.of_source and first.step == "issue" and not others:
+        return DetailParts(first.of_source.reason)
+    hint = "; ".join(dict.fromkeys(f.hint for f in faults if f.hint))
+    if not hint:
+        return None
+    cause = "; ".join(f.text for f in faults)
+    return DetailParts(cause[: outcomes.DETAIL_LENGTH_MAX], hint[: outcomes.DETAIL_LENGTH_MAX])
 
 
 def describe_failure(

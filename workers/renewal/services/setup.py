@@ -98,7 +98,9 @@ def _probe_public(
         replaced = store.list_replaced_chains()
     # A server may build a chain of its own, so only one that we have replaced shows a fault.
     first, *others = (
-        replace(one, problem=one.problem or PREVIOUS_CHAIN) if one.chain in replaced else one
+        replace(one, problem=PREVIOUS_CHAIN, has_previous_chain=True)
+        if one.chain in replaced and not one.problem
+        else one
         for one in (served, *served.others)
     )
     return replace(first, others=tuple(others))

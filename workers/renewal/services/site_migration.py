@@ -3,6 +3,7 @@
 import re
 from collections.abc import Sequence
 from pathlib import Path
+from typing import cast
 
 import msgspec
 
@@ -10,15 +11,9 @@ from broker.common.deploy.service import LOAD_RECORD_FILE
 from broker.common.deploy.sites import Result, Site
 from broker.common.errors import MalformedMessageError
 from broker.common.settings.probe_target import list_server_names, parse_tls_probe_target
+from broker.wire import released_wording
 from broker.wire.json_files import decode_json
 
-_RESULTS: dict[str, Result] = {
-    "has an outdated": "outdated",
-    "admits": "admits_revoked",
-    "answers": "same_error",
-    "refuses": "refuses_valid",
-}
-_FAULT = re.compile(rf"(?:(\S+) at )?(\S+:([0-9]{{1,5}})) ({'|'.join(_RESULTS)})")
 _READER = re.compile(r"(\S*):([0-9]{1,5})")
 
 
@@ -39,9 +34,9 @@ def read_sites(directory: Path, targets: Sequence[str]) -> list[Site]:
         return []
     readers = filter(None, map(_READER.fullmatch, old.crl_test.readers))
     sites = {one[0]: Site(one[1], int(one[2]), is_required=True) for one in readers}
-    if fault := _FAULT.match(old.crl_test.fault):
-        name, address, port, text = fault.groups("")
-        site = Site(name, int(port), is_required=True, result=_RESULTS[text], address=address)
+    if fault := released_wording.parse_crl_fault(old.crl_test.fault):
+        name, address, port, result = fault
+        site = Site(name, port, is_required=True, result=cast("Result", result), address=address)
         sites[site.label] = site
     # That release followed a site to a new name or port, and never dropped the former one.
     probed = {

@@ -14,11 +14,10 @@ from broker.wire.certificates.deployments import (
     DeploymentStep,
 )
 from workers.renewal import outcomes
-from workers.shared.push_renewal.report import format_error_with_hint
 
 
 class RecurringTask(msgspec.Struct):
-    """When a recurring task is due, and the step and text of its last error."""
+    """When a recurring task is due, and the step, text and hint of its last error."""
 
     due_ms: int = 0
     failures: int = 0
@@ -46,10 +45,9 @@ class RecurringTask(msgspec.Struct):
         try:
             yield
         except errors.MeshError as error:
-            self.error = format_error_with_hint(error)
+            self.error = error.detail[: outcomes.DETAIL_LENGTH_MAX]
             self.hint = error.hint[: outcomes.DETAIL_LENGTH_MAX]
         except OSError as error:
-            failure = errors.StorageError(f"cannot write to local storage: {error}")
-            self.error = format_error_with_hint(failure)
+            self.error = f"cannot write to local storage: {error}"
         except PARSE_ERRORS as error:
             self.error = f"a file of {label} is malformed: {error}"

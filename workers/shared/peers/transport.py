@@ -18,7 +18,7 @@ from urllib3.util import Timeout
 
 from broker.common import errors
 from broker.common.clock import boottime_ms
-from broker.wire import reasons
+from broker.wire import released_wording
 from broker.wire.mesh_api import ProblemDocument
 from broker.wire.node import NodeEndpoint
 from broker.wire.reasons import Reason
@@ -57,7 +57,7 @@ _CLIENT_CERT_ALERTS = (
     "BAD_CERTIFICATE",
 )
 _CONNECT_ERRORS = (
-    ("Connection refused", reasons.CONNECTION_REFUSED),
+    ("Connection refused", released_wording.CONNECTION_REFUSED),
     ("No route to host", "is unreachable (no route to host)"),
     ("Network is unreachable", "is unreachable (network is unreachable)"),
 )
@@ -244,12 +244,10 @@ def send_to_first_reachable_url(
             connect_s = min(left_s / (len(ordered) - index), CONNECT_S_MAX)
             return _send_request_to_url(session, url, request, connect_s, left_s)
         except requests.RequestException as error:
-            description = describe_request_error(error, request)
+            description, own_reason = describe_request_error(error, request)
             failures.append(f"{_get_url_host_and_port(url)} {description}")
-            if description == IDENTITY_MISMATCH:
-                reason = reasons.Reason.PEER_IDENTITY_MISMATCH
-            elif description.startswith(HUNG_UP):
-                reason = reason or Reason.PEER_HUNG_UP
+            if own_reason == Reason.PEER_IDENTITY_MISMATCH or not reason:
+                reason = own_reason
         except (HTTPError, ValueError) as error:  # raised by urllib3 for a malformed response
             failures.append(
                 f"{_get_url_host_and_port(url)} sent a malformed response ({type(error).__name__})"
@@ -318,9 +316,7 @@ def parse_error_response(status: int, raw: bytes, retry_after: str = "") -> erro
         return errors.MalformedMessageError(
             f"the peer returned HTTP status {status} without a recognized error code"
         )
-    reason = problem.reason or reasons.infer_from_released_wording(
-        code, problem.detail, problem.hint
-    )
+    reason = problem.reason or released_wording.infer_reason(code, problem.detail, problem.hint)
     if code is errors.ErrorCode.NOT_PRIMARY:
         return RedirectToPrimaryError(
             problem.detail, hint=problem.hint, primary=problem.primary, reason=reason
@@ -337,18 +333,20 @@ def _parse_retry_after(retry_after: str) -> int:
     return min(int(retry_after[:DIGITS_MAX]), RETRY_S_MAX)
 
 
-def describe_request_error(error: requests.RequestException, request: OutboundRequest) -> str:
-    """Describe why the request to one address failed.
+def describe_request_error(
+    error: requests.RequestException, request: OutboundRequest
+) -> tuple[str, str]:
+    """Describe why the request to one address failed, and return that with its `Reason`, if any.
 
     Raises:
         NotAMemberError: The peer is up but rejected this node's certificate.
     """
     text = str(error)
     if "CERTIFICATE_VERIFY_FAILED" in text:
-        return next(
-            (description for marker, description in _VALIDITY_ERRORS if marker in text),
-            IDENTITY_MISMATCH,
-        )
+        for marker, description in _VALIDITY_ERRORS:
+            if marker in text:
+                return description, ""
+        return IDENTITY_MISMATCH, Reason.PEER_IDENTITY_MISMATCH
     if request.uses_client_certificate and any(alert in text for alert in _CLIENT_CERT_ALERTS):
         raise errors.NotAMemberError(
             CERTIFICATE_REJECTED,
@@ -356,20 +354,20 @@ def describe_request_error(error: requests.RequestException, request: OutboundRe
             reason=Reason.PEER_CERTIFICATE_REJECTED,
         ) from None
     if isinstance(error, requests.ConnectTimeout):
-        return "did not respond"
+        return "did not respond", ""
     if isinstance(error, requests.Timeout) or "timed out" in text:
-        return "did not respond in time"
+        return "did not respond in time", ""
     if known := next(
         (description for marker, description in _CONNECT_ERRORS if marker in text), ""
     ):
-        return known
+        return known, ""
     if any(fragment in text for fragment in _DISCONNECT_MARKERS):
         possible_cause = (
             f" (perhaps {CERTIFICATE_REJECTED})" if request.uses_client_certificate else ""
         )
-        return f"{HUNG_UP}{possible_cause}"
+        return f"{HUNG_UP}{possible_cause}", Reason.PEER_HUNG_UP
     cause = _OS_ERROR.search(text)
-    return f"failed: {cause[1] if cause else text[-160:]}"
+    return f"failed: {cause[1] if cause else text[-160:]}", ""
 
 
 def _get_url_host_and_port(url: str) -> str:

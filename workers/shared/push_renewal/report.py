@@ -42,7 +42,12 @@ class RenewalStats(msgspec.Struct):
 
 def format_error_with_hint(error: MeshError) -> str:
     """Format an error and its hint as one message for the operator."""
-    text = f"{error.detail} ({error.hint})" if error.hint else error.detail
+    return append_hint(error.detail, error.hint)
+
+
+def append_hint(cause: str, hint: str) -> str:
+    """Return the `detail` that logs, scripts and older nodes get, which includes the remedy."""
+    text = f"{cause} ({hint})" if hint else cause
     return text[:DETAIL_LENGTH_MAX]
 
 

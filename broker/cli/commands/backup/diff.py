@@ -15,7 +15,6 @@ from broker.common.display import backup_copies, standby_text
 from broker.common.errors import MeshError
 from broker.common.text import abbreviate_list
 from broker.wire.cluster.backup import (
-    MID_ROLLOVER_PROBLEM,
     RestoreResult,
     describe_rollover_effect,
 )
@@ -39,13 +38,12 @@ def compare_backup_with_mesh(ctx: CLIContext, backup: RestoreResult) -> Iterator
         )
         yield DrillCheckResult("this mesh", "fail", detail, hint)
         return
+    is_usable = membership.pin in {backup.pin, backup.next_pin}
     if problem := describe_rollover_effect(backup.pin, backup.next_pin, membership.pin):
-        yield DrillCheckResult(
-            "this mesh", "warn" if problem == MID_ROLLOVER_PROBLEM else "fail", problem, hint
-        )
+        yield DrillCheckResult("this mesh", "warn" if is_usable else "fail", problem, hint)
     else:
         yield DrillCheckResult("this mesh", "ok", "the hosts trust the CA in this backup")
-    if problem in {"", MID_ROLLOVER_PROBLEM}:
+    if is_usable:
         yield _check_for_newer_members(ctx, backup)
 
 

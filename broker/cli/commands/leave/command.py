@@ -180,13 +180,9 @@ def _notify_ca_of_leave(ctx: CLIContext, membership: Membership, *, force: bool)
         if error.code not in FORCEABLE_ERRORS:
             raise
         if not force:
-            hint = (
-                f"{error.hint}; or leave without notifying the CA: "
-                f"{ctx.format_command('leave --force')}"
-            )
-            raise type(error)(
-                error.detail, hint=hint.removeprefix("; or "), reason=error.reason
-            ) from None
+            forced = f"leave without notifying the CA: {ctx.format_command('leave --force')}"
+            hint = f"{error.hint}; or {forced}" if error.hint else forced
+            raise type(error)(error.detail, hint=hint, reason=error.reason) from None
         ctx.screen.warn(
             ProblemCode.NODE_LEAVE_UNREPORTED,
             f"the CA was not notified ({error.detail}) and still lists {membership.host}; on the "

@@ -5,9 +5,9 @@ from broker.cli.context import CLIContext
 from broker.common.display import standby_text
 from broker.common.display.formatting import format_count, format_expiry
 from broker.common.display.health import (
+    find_first_expiring_deployment,
     get_primary_unresponsive_duration_s,
     list_reported_problems,
-    name_first_expiring_deployment,
 )
 from broker.common.display.rejoin_hint import describe_rejection
 from broker.common.duration import format_age, format_due_in, format_duration
@@ -118,9 +118,10 @@ def _describe_ca_outage_tolerance(view: StatusView) -> str:
     budget = _describe_outage_budget_status(view.outage)
     first = _get_first_expiring_cert_or_crl(view)
     whose = "a host's" if many else "this host's"
-    if deployment := name_first_expiring_deployment(view):
+    if deployment := find_first_expiring_deployment(view):
         whose = "the"
-        first = f"certificate of {deployment}"
+        name = f"service {deployment.service}" if deployment.service else "SSH"
+        first = f"certificate of {name} on {deployment.host}"
     if view.survives_until <= view.now:
         expired = f"{whose} {first}"
         return f"{expired} has expired" + (f" ({budget})" if budget else "")

@@ -24,9 +24,13 @@ def describe(ledger: Ledger, guest: GuestRow) -> str:
 
 
 def format_command(ledger: Ledger, guest: GuestRow, action: Action, name: str = "NAME") -> str:
+    return f"certmesh {format_arguments(ledger, guest, action, name)}"
+
+
+def format_arguments(ledger: Ledger, guest: GuestRow, action: Action, name: str = "NAME") -> str:
     host = get_host(ledger, guest)
     (for_service, for_device) = _COMMANDS[action]
-    return "certmesh " + (for_service if host else for_device).format(
+    return (for_service if host else for_device).format(
         service=guest.service, host=host, label=guest.label, name=shlex.quote(name)
     )
 

@@ -283,7 +283,7 @@ def format_revocation_reason(reason: str, *, compromised: bool) -> str:
     """Return the reason to journal, which also records a key compromise."""
     if not compromised or is_key_compromise(reason):
         return reason
-    return f"{KEY_COMPROMISE_REASON}: {reason}"[:1024].removesuffix(": ")
+    return ": ".join(filter(None, (KEY_COMPROMISE_REASON, reason)))[:1024]
 
 
 def reject_compromised_key(ledger: Ledger, key_hash: str) -> None:

@@ -36,6 +36,7 @@ from broker.server.cluster.failover.takeover import promote_to_primary
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.peers import former_primaries, gaps
 from broker.server.rules.failover_election.phases import PromoteEffect
+from broker.wire import released_wording
 from broker.wire.cluster.backup import ReportInquiryAnswer
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.hosts.roster import SignedTrustBundle, TrustBundleContents, get_bundle_version
@@ -268,7 +269,7 @@ def resume_as_primary(failover: FailoverState, batch: Batch, actor: str, now_ms:
     services = restore.mark.services
     _mark_restore_complete(failover, batch, restore, term)
     cause = ROLLBACK_CAUSE if rolled_back else RESTORE_CAUSE
-    promotion = PromoteEffect(term, cause, gap + recovery_reviews.ASSESSED, is_caretaker)
+    promotion = PromoteEffect(term, cause, gap + released_wording.ASSESSED, is_caretaker)
     namesake: tuple[str, ...] = ()
     if new_id := restore.mark.member_id:
         namesake = restored_identity.revoke_lost_namesake(failover, batch, poll.evidence, new_id)

@@ -22,10 +22,10 @@ from broker.server.cluster.failover.state import (
     UnreachableKeyHolderReport,
 )
 from broker.server.engine.peers.presence import compute_heartbeat_timeout_s
+from broker.wire import released_wording
 from broker.wire.cluster.failover_probes import PeerProbeResult
 from broker.wire.cluster.signed_statements import LastMemberContact
 from broker.wire.node import NodeEndpoint
-from broker.wire.reasons import CONNECTION_REFUSED
 
 UNREACHABLE = "unreachable"
 CALLERS_MAX = 16
@@ -230,7 +230,7 @@ def _probe_failure_reason(failover: FailoverState, host: str) -> str:
     ):
         return ""
     address = format_endpoint_host_and_port(endpoint)
-    reason = history.error.removeprefix(address).strip()
+    reason = released_wording.strip_address(history.error, address)
     return f"{UNREACHABLE} at {address}: {reason}"
 
 
@@ -274,7 +274,7 @@ def explain_why_primary_cannot_reach_us(failover: FailoverState, now_ms: Millis)
     history = failover.probe_history.get(leader.host) if leader is not None else None
     error = history.inbound_error if history is not None else ""
     has_just_started = now_ms - failover.core.started_ms < failover.settings.failover.grace.ms
-    return "" if has_just_started and CONNECTION_REFUSED in error else error
+    return "" if has_just_started and released_wording.is_connection_refused(error) else error
 
 
 def _detect_members_cannot_reach_standby(

@@ -21,7 +21,7 @@ from broker.server.engine.peers import former_primaries, gaps, held_copies
 from broker.server.ledger.features.gaps import Gap, Head, attach
 from broker.server.ledger.features.reviews import ReviewRow
 from broker.server.ledger.ledger import Ledger
-from broker.server.rules.failover_election.verdict import UNWITNESSED
+from broker.wire import released_wording
 from broker.wire.cluster.backup_copies import HeldCopy
 from broker.wire.cluster.signed_statements import JournalHeadPosition
 from broker.wire.journal.facts import FailoverPromoted, MergeConflict, MergeConflictReviewed
@@ -32,8 +32,6 @@ from broker.wire.journal.records.failover import (
     ROLLBACK_RULE,
 )
 
-ASSESSED = "; checked for a gap"
-"""Ends the evidence of a restore or a rollback, unless its release recorded no gaps."""
 ITEMS_LISTED_MAX = 12
 TEXT_LENGTH_MAX = 600
 SUMMARY_LENGTH_MAX = 1_000
@@ -44,7 +42,7 @@ _REVOKE_UNLISTED = (
 
 
 def is_witnessed(fact: FailoverPromoted) -> bool:
-    return UNWITNESSED not in fact.evidence
+    return released_wording.is_witnessed(fact.evidence)
 
 
 def is_missing(ledger: Ledger, head: Head) -> bool:

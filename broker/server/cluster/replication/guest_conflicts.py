@@ -24,6 +24,7 @@ from broker.server.engine.core.batch import Batch
 from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.rows import GuestRow, MemberRow, MeshRow
 from broker.wire.journal import facts
+from broker.wire.released_wording import MERGE_REASON_PREFIX
 
 Conflict = tuple[name_registry.NameClaim, name_registry.NameClaim]
 
@@ -143,9 +144,7 @@ def _revoke_name_conflict_loser(
     lost: name_registry.NameClaim,
     actor: str,
 ) -> None:
-    reason = (
-        f"{facts.MERGE_REASON_PREFIX}{lost.name} belongs to {kept.label} from the other primary"
-    )
+    reason = f"{MERGE_REASON_PREFIX}{lost.name} belongs to {kept.label} from the other primary"
     if lost.basis == "granted":
         rule = "guest"
         fact = facts.GuestRevoked(lost.holder_id, lost.label, reason)

@@ -15,6 +15,7 @@ from broker.server.engine.node.endpoints import build_local_endpoint, get_mesh_d
 from broker.server.engine.peers import standby_levels
 from broker.server.engine.peers.peer_auth import authorize_member
 from broker.server.ledger.rows import MemberRow
+from broker.wire import released_wording
 from broker.wire.base import Ack, Body
 from broker.wire.cluster.failover import (
     LatestDrillResult,
@@ -33,7 +34,7 @@ from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.events import BundleChanged, RoleChanged, RosterSyncRequested
 from broker.wire.ids import Service
 from broker.wire.journal.facts import StandbyNominated, StandbyReady, StandbyRemoved
-from broker.wire.reasons import CONNECTION_REFUSED, Reason
+from broker.wire.reasons import Reason
 
 LOCAL_DRILLS = "drills"
 
@@ -404,7 +405,7 @@ def _make_unreachable_standby_hint(replication: ReplicationState, host: str, rea
     assert membership is not None
     local_endpoint = build_local_endpoint(node, get_mesh_domain(membership))
     endpoint = node.get_other_key_holder_endpoints().get(host, local_endpoint)
-    if CONNECTION_REFUSED in reason:
+    if released_wording.is_connection_refused(reason):
         listen = (
             "[listen] mesh in its certmesh.toml must include "
             f"{reachability.format_endpoint_host_and_port(endpoint)}"

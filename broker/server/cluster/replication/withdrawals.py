@@ -29,6 +29,7 @@ from broker.server.ledger.rows import GuestRow, MeshRow
 from broker.wire.certificates.guests import is_name_within_domains
 from broker.wire.journal import facts
 from broker.wire.journal.logical_timestamps import LogicalTimestamp
+from broker.wire.released_wording import MERGE_REASON_PREFIX
 
 _GUEST_GRANTS = (facts.GuestCreated, facts.GuestNamesChanged)
 _TOKEN_CHANGES = (facts.APITokenCreated, facts.TokenRevoked)
@@ -229,7 +230,7 @@ def _revoke_withdrawn_certificates(
     for row in ledger.list_unrevoked_certificates_of_guest(guest.guest_id):
         if row.not_after >= batch.now and (why := _find_unseen_by_issuer(history, row, changes)):
             revocation.revoke_certificates_best_effort(
-                ledger, batch, (row,), facts.MERGE_REASON_PREFIX + why, actor
+                ledger, batch, (row,), MERGE_REASON_PREFIX + why, actor
             )
 
 
@@ -278,7 +279,7 @@ def _revoke_member_if_its_serial_is_revoked(
     row = ledger.find_certificate(serial) if ledger.is_serial_individually_revoked(serial) else None
     member = ledger.member(row.holder_id) if row is not None and row.is_current else None
     if member is not None and member.state == "active" and member.role != "primary":
-        reason = f"{facts.MERGE_REASON_PREFIX}its certificate {serial} was revoked"
+        reason = f"{MERGE_REASON_PREFIX}its certificate {serial} was revoked"
         fact = facts.MemberRevoked(member.member_id, member.host, reason)
         revocation.record_revocation(ledger, batch, fact, actor)
 

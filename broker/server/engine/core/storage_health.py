@@ -14,7 +14,6 @@ from broker.common.runtime.logs import log
 from broker.common.units import Millis
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.state import CoreState, StorageFailure
-from broker.server.ledger.backend import NOTHING_WRITTEN
 from broker.wire.events import RosterSyncRequested
 
 LOW_SPACE_BYTES = 4 * 1024 * 1024
@@ -32,7 +31,7 @@ def record_storage_failure(core: CoreState, failure: StorageError) -> None:
     """
     now_ms = boottime_ms()
     core.storage_failed_ms = now_ms
-    detail = failure.detail.removesuffix(NOTHING_WRITTEN)
+    detail = failure.cause or failure.detail
     if core.storage is None:
         core.storage = StorageFailure(now_ms, wall_clock_s(), detail, failure.hint)
     elif core.ledger.is_offline:

@@ -62,6 +62,8 @@ class InvalidDeployments(Body, frozen=True):
 def shorten_to_fit(reports: tuple[DeploymentReport, ...]) -> tuple[DeploymentReport, ...]:
     """Shorten the texts of the reports as little as is needed to fit them in a heartbeat."""
     if len(msgspec.json.encode(reports)) > REPORTS_BYTES_MAX:
+        reports = tuple(replace(report, parts=None) for report in reports)
+    if len(msgspec.json.encode(reports)) > REPORTS_BYTES_MAX:
         reports = tuple(replace(report, sites=None) for report in reports)
     for limit in TEXT_LENGTH_LIMITS:
         if len(msgspec.json.encode(reports)) <= REPORTS_BYTES_MAX:

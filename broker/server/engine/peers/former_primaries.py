@@ -11,8 +11,8 @@ from broker.server.ledger.queries.split_brain_merge import HistoryRecord
 from broker.server.rules.failover_election.election import (
     CAUSE_OPERATOR,
     CAUSE_SILENCE,
-    PLANNED_EVIDENCE,
 )
+from broker.wire import released_wording
 from broker.wire.journal.facts import DashboardAccessWithdrawn, FailoverPromoted, TokenRevoked
 from broker.wire.journal.logical_timestamps import LogicalTimestamp
 from broker.wire.journal.records.failover import RECOVERY_CAUSES, RESTORE_CAUSE
@@ -100,7 +100,7 @@ def _get_term_start(ledger: Ledger) -> int:
 
 def is_forced(fact: FailoverPromoted) -> bool:
     """Return whether an operator promoted a standby although the primary did not hand over."""
-    return fact.cause == CAUSE_OPERATOR and not fact.evidence.startswith(PLANNED_EVIDENCE)
+    return fact.cause == CAUSE_OPERATOR and not released_wording.is_planned(fact.evidence)
 
 
 def find_unmerged_failure(ledger: Ledger) -> UnixSeconds | None:

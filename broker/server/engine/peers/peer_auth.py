@@ -11,7 +11,6 @@ from collections.abc import Mapping
 from typing import NoReturn
 
 from broker.common import errors
-from broker.common.display.rejoin_hint import NAME_TAKEN_REASON, says_name_is_taken
 from broker.common.units import BACKDATE_S
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
@@ -20,11 +19,13 @@ from broker.server.engine.node import clock
 from broker.server.engine.node.logic import revocations
 from broker.server.engine.node.state import NodeState
 from broker.server.ledger.rows import CertificateRow, MemberRow
+from broker.wire import released_wording
 from broker.wire.hosts.roster import AuthenticatedPeer
 from broker.wire.ids import Service
-from broker.wire.journal.facts import MERGE_REASON_PREFIX, PeerCertificateRejected
+from broker.wire.journal.facts import PeerCertificateRejected
 from broker.wire.node import NodeEndpoint
 from broker.wire.reasons import Reason
+from broker.wire.released_wording import NAME_TAKEN_REASON
 
 REJECTION_AUDIT_INTERVAL_MS = 60_000
 """Audit at most one rejection per minute for each peer and error, so a peer cannot fill the
@@ -385,8 +386,10 @@ def _reject_revoked_member(node: NodeState, member: MemberRow | None) -> None:
     if member is not None and member.state != "active":
         reason = node.ledger.get_revocation_reason(member.member_id)
         # Do not disclose the operator's revocation reason: the machine may be stolen.
-        reason_suffix = f" ({reason})" if reason.startswith(MERGE_REASON_PREFIX) else ""
-        is_name_taken = bool(reason_suffix) and says_name_is_taken(member.host, reason)
+        reason_suffix = f" ({reason})" if released_wording.is_from_merge(reason) else ""
+        is_name_taken = bool(reason_suffix) and released_wording.says_name_is_taken(
+            member.host, reason
+        )
         if not reason_suffix and node.ledger.member_by_host(member.host) is not None:
             is_name_taken = True
             reason_suffix = f" ({NAME_TAKEN_REASON.format(host=member.host)})"

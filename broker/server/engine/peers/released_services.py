@@ -9,14 +9,10 @@ from broker.common.units import UnixSeconds
 from broker.server.engine.node.state import NodeState
 from broker.server.engine.peers import deployments, presence
 from broker.server.ledger.rows import MemberRow
+from broker.wire import released_wording
 
 REVOKED_DELAY_S = 30
 """A host that gives up a name replaces or removes the certificate within this time."""
-
-
-def format_reason(host: str) -> str:
-    """Return the reason that the revocation records. Older releases record the same."""
-    return f"it was removed from {host}"
 
 
 def drop_reports(node: NodeState, now: UnixSeconds) -> None:
@@ -34,7 +30,8 @@ def drop_reports(node: NodeState, now: UnixSeconds) -> None:
 
 def _is_removed(node: NodeState, member: MemberRow, serial: str, now: UnixSeconds) -> bool:
     certificate = node.ledger.find_certificate(serial)
-    if certificate is None or certificate.reason != format_reason(member.host):
+    reason = certificate.reason if certificate else ""
+    if certificate is None or not released_wording.says_service_was_removed(member.host, reason):
         return False
     seen_at = presence.get_last_seen_time(node, member, now) or 0
     return seen_at < (certificate.revoked_at or 0) + REVOKED_DELAY_S

@@ -135,7 +135,7 @@ def _iter_hosts_and_services(ledger: Ledger, names: _Names, now: int) -> Iterato
         is_match = label in names.verified or is_similar
         if guest.is_service and is_match and guest.guest_id not in listed_ids:
             kind = AccessKind.SERVICE
-            command = guest_text.format_command(ledger, guest, "revoke").removeprefix("certmesh ")
+            command = guest_text.format_arguments(ledger, guest, "revoke")
             yield wire.Access(KIND_NOUNS[kind], label, command, kind=kind, match=names.match(label))
 
 

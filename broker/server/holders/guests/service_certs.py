@@ -15,7 +15,7 @@ from broker.server.engine.core import dry_run
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
-from broker.server.engine.peers import released_services, service_lifetimes
+from broker.server.engine.peers import service_lifetimes
 from broker.server.engine.peers.peer_auth import authorize_requesting_member
 from broker.server.holders.guests import grants
 from broker.server.holders.guests.handlers import get_guest
@@ -24,6 +24,7 @@ from broker.server.holders.guests.service_requests import cancel_pending, requir
 from broker.server.holders.guests.state import GuestState
 from broker.server.rules.pki.csr import parse_csr
 from broker.server.rules.policy.names import canonicalize_sans
+from broker.wire import released_wording
 from broker.wire.certificates.guests import (
     AuthorizeServiceCertificate,
     GetGuest,
@@ -169,7 +170,7 @@ def release_service(
             changed = replace(guest, names=kept)
             grants.update_names_and_lifetime(guests, writer, caller, changed, member.host)
         else:
-            reason = released_services.format_reason(member.host)
+            reason = released_wording.SERVICE_REMOVED_REASON.format(host=member.host)
             revoke_guest(guests.ledger, writer, guest, reason, member.host)
             is_lost = is_lost and guests.ledger.find_certificate(request.serial) is None
     return ServiceReleased(changed=True, is_serial_unknown=is_lost)

@@ -21,13 +21,13 @@ from broker.server.holders.renewal_scheduling.state import RenewalState
 from broker.server.ledger.rows import CertificateRow, MemberRow
 from broker.wire.ids import ServedState
 from broker.wire.journal.facts import ROLLBACK_MIN_VALIDITY_S, CertificateDeploymentReported
+from broker.wire.released_wording import CHANGE_COUNT_MARKER, strip_change_count
 
 FAILURE_REPORT_QUOTA = RateQuota(20, 30 * 60_000)
 """Per-member quota of journal rows for a change from healthy to failing."""
 OTHER_REPORT_QUOTA = RateQuota(10, 60 * 60_000)
 """Per-member quota of journal rows for other changes, such as a new detail or serial."""
 DETAIL_LENGTH_MAX = 512
-CHANGE_COUNT_MARKER = "; changes before that were not written down: "
 
 
 def record_deployment_report(
@@ -56,7 +56,7 @@ def record_deployment_report(
         raise NotFoundError("this serial was not issued to this host")
     member, certificate = record
     latest = ServedCertificateReport(
-        *(report[0], report[1], _strip_change_count_suffix(report[2][:DETAIL_LENGTH_MAX])),
+        *(report[0], report[1], strip_change_count(report[2][:DETAIL_LENGTH_MAX])),
         not_after=UnixSeconds(certificate.not_after),
         at=wall_clock_s(),
     )
@@ -67,7 +67,7 @@ def record_deployment_report(
     recorded = (
         member.served_serial,
         member.served,
-        _strip_change_count_suffix(member.served_detail),
+        strip_change_count(member.served_detail),
     )
     if (
         recorded == latest[:3]
@@ -156,11 +156,6 @@ def _try_consume_journal_quota(
         return False
     batch.on_rollback.append(lambda: renewal.core.write_limiter.refund_unused_quota(key, quota))
     return True
-
-
-def _strip_change_count_suffix(detail: str) -> str:
-    """Strip the suffix that counts unjournaled changes from a deployment report's detail."""
-    return detail.partition(CHANGE_COUNT_MARKER)[0]
 
 
 def _is_newest_cert_and_not_due_for_renewal(member: MemberRow, certificate: CertificateRow) -> bool:

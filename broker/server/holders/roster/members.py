@@ -238,7 +238,7 @@ def revoke_member(
     roster.node.require_active_primary_role()
     reason = request.reason
     if request.stolen and not is_theft(reason):
-        reason = f"{THEFT_REASON}: {reason}"[:TEXT_LENGTH_MAX].removesuffix(": ")
+        reason = ": ".join(filter(None, (THEFT_REASON, reason)))[:TEXT_LENGTH_MAX]
     member = _get_member_to_revoke(roster, request)
     used: unknown_certificates.Expiries = {}
     is_new = member.state != "revoked"

@@ -12,7 +12,7 @@ import psycopg
 
 from broker.common.clock import boottime_ms
 from broker.common.errors import ConflictError, MeshError, StorageError
-from broker.server.ledger.backend import NOTHING_WRITTEN, ServeReads
+from broker.server.ledger.backend import ServeReads, build_write_error
 from broker.server.ledger.postgres import dsn
 from broker.server.ledger.postgres.leadership import LeaderLease
 from broker.server.ledger.postgres.schema import SCHEMA_VERSION, create_or_migrate_schemas
@@ -168,8 +168,8 @@ class PostgresBackend:
             raise error
         self.rollback()
         first_line = str(error).strip().partition("\n")[0]
-        return StorageError(
-            f"{self.display_location}: {first_line}{NOTHING_WRITTEN}",
+        return build_write_error(
+            f"{self.display_location}: {first_line}",
             hint="the node resumes automatically when the database is available",
         )
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from tempfile import TemporaryFile
 
 from broker.common.errors import LedgerDamagedError, MeshError, StorageError
-from broker.server.ledger.backend import NOTHING_WRITTEN, ServeReads
+from broker.server.ledger.backend import ServeReads, build_write_error
 from broker.server.ledger.journal import chain as journal
 from broker.server.ledger.rows import JournalHead
 from broker.server.ledger.sqlite import file
@@ -112,8 +112,8 @@ class SQLiteBackend:
             with TemporaryFile(dir=self.path.parent) as file:
                 os.posix_fallocate(file.fileno(), 0, FREE_SPACE_MIN_BYTES)
         except OSError as error:
-            raise StorageError(
-                f"{self.path} cannot grow: {error.strerror}{NOTHING_WRITTEN}",
+            raise build_write_error(
+                f"{self.path} cannot grow: {error.strerror}",
                 hint=self._format_disk_error_hint,
             ) from error
 
@@ -150,8 +150,8 @@ class SQLiteBackend:
                 hint="stop the broker and restore the ledger from a backup or a standby",
             )
         self._suspect = self._suspect or code not in _TRANSIENT_CODES
-        return StorageError(
-            f"{self.path}: {error}{NOTHING_WRITTEN}",
+        return build_write_error(
+            f"{self.path}: {error}",
             hint=self._format_disk_error_hint,
         )
 

@@ -30,6 +30,7 @@ from broker.server.engine.peers.deployments import find_objections, list_watched
 from broker.server.holders.roster.member_views import MemberSummaryBuilder, build_local_node_summary
 from broker.server.holders.roster.state import RosterState
 from broker.server.monitoring.health import hosts, removal
+from broker.wire import released_wording
 from broker.wire.certificates import deployments
 from broker.wire.hosts.approval import SERVICE_METHOD
 from broker.wire.ids import Service
@@ -229,8 +230,7 @@ def _explain_pending_request(
     """Tell the requesting host how its request is approved. Key holders list the request itself."""
     if entry.state != "waiting" or not report.approval_hint:
         return entry
-    problem = report.detail.removesuffix(f" ({report.approval_hint})")
-    return replace(entry, problem=problem, hint=report.approval_hint, command="", advice="")
+    return replace(entry, problem=report.fault, hint=report.approval_hint, command="", advice="")
 
 
 def _has_cert_edit(node: NodeState, member_id: str) -> bool:
@@ -267,7 +267,7 @@ def _apply_objections(
             state="revoked",
             detail=truncate("; ".join(filter(None, (REVOKED, entry.detail))), TEXT_LENGTH_MAX),
             problem=f"{subject} uses a revoked certificate"
-            + (f" ({truncate(entry.detail, REASON_LENGTH_MAX)})" if entry.detail else ""),
+            + (f": {truncate(entry.detail, REASON_LENGTH_MAX)}" if entry.detail else ""),
             hint=Action(command, host).text,
             command=command,
             advice="",
@@ -407,6 +407,8 @@ def _describe_service(
         plain = _describe_service_problem(report, now, with_detail=False)
         summary = f"service {report.label} on {host} {plain}"
     action = _suggest_service_remedy(host, report, state, is_new=is_new, can_edit=can_edit)
+    if report.remedy:
+        action = replace(action, advice=f"{report.remedy}; {action.advice or 'then'}")
     return deployments.Deployment(
         host=host,
         kind="service",
@@ -482,12 +484,6 @@ def _suggest_source_remedy(host: str, report: deployments.DeploymentReport, rene
     return Action(renewal, host, f"{fault.advice}; to deploy it at once")
 
 
-def _get_reason(report: deployments.DeploymentReport) -> str:
-    """Return the detail, without a remedy that the hint repeats."""
-    fault = report.source.fault if report.source else None
-    return fault.reason if fault and report.detail == fault.text else report.detail
-
-
 def _suggest_crl_remedy(host: str, report: deployments.DeploymentReport, edit: str) -> str:
     if not report.probes:
         return f"on {host}, run {edit} --probe PORT, or {edit} --reset-crl-test PORT"
@@ -515,11 +511,13 @@ def _describe_service_problem(
         fault = report.source.fault if report.source else None
         lacks_names = fault is not None and fault.cause == "names_missing"
         failure = "gets no new certificate" + (" for all its names" if lacks_names else "")
+    conjunction = " and"
     if failure and report.detail and with_detail:
-        failure += f" ({truncate(_get_reason(report), REASON_LENGTH_MAX)})"
+        failure += f": {truncate(report.fault, REASON_LENGTH_MAX)}"
+        conjunction = "; it"
     if report.not_after is not None and report.not_after <= now:
         expiry = f"uses a certificate that expired {format_age(report.not_after, now)}"
-        return f"{failure} and {expiry}" if failure else expiry
+        return f"{failure}{conjunction} {expiry}" if failure else expiry
     if failure and report.not_after is not None and not report.fails_crl_test:
         left = format_duration_floor(report.not_after - now)
         return f"{failure}; its deployed certificate expires in {left}"
@@ -569,7 +567,6 @@ def _describe_ssh(
 def _suggest_ssh_remedy(host: str, report: SSHHostReport, revoked: frozenset[str]) -> Action:
     if not report.detail:
         return Action() if report.serial in revoked else Action("certmesh ssh enable", host)
-    if report.fault == report.detail:
+    if not report.hint:
         return Action()
-    origin = f"on {host}: "
-    return Action(advice=origin + report.hint.removeprefix(origin))
+    return Action(advice=f"on {host}: {released_wording.strip_host(report.hint, host)}")

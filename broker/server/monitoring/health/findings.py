@@ -171,10 +171,10 @@ def collect_next_page(health: HealthState, now: UnixSeconds) -> list[Problem]:
 def collect_without_ledger(health: HealthState, at: Moment, failure: StorageError) -> list[Problem]:
     """Return the warnings of a node whose ledger cannot be read."""
     error = health.core.storage or failure
-    location = error.detail.partition(": ")[0]
+    location = health.ledger.display_location
     # Drop worker errors that only repeat the same storage failure.
     found = (*_iter_process_warnings(health, at), *certificates.iter_own_files(health, at.now))
-    others = (p for p in found if location not in p.text)
+    others = (p for p in found if location not in p.text and error.detail not in p.text)
     return [roles.describe_storage_failure(health, error), *roles.iter_locked_ca(health), *others]
 
 

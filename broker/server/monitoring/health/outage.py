@@ -117,6 +117,7 @@ def _include_deployments(
         advice=view.advice if met or is_policy_short else _suggest_fix(health, policy, first, host),
         ends_first="certificate",
         deployment=first.describe(host),
+        service=first.service,
     )
 
 

@@ -225,6 +225,7 @@ def _complete(problem: Problem) -> HealthProblem:
         summary=(finding.summary or finding.text)[:TEXT_LENGTH_MAX],
         detail=finding.detail[:TEXT_LENGTH_MAX],
         action=action,
+        deployment=finding.deployment,
     )
 
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from functools import partial
 from urllib.parse import urlsplit
 
-from broker.common.display.dns_records import OMITS_STANDBY, format_address_record
+from broker.common.display.dns_records import format_address_record
 from broker.common.host.addresses import resolve_name
 from broker.common.settings import shared
 from broker.common.settings.advertised_addresses import filter_ip_literals, split_host_and_port
@@ -21,6 +21,7 @@ from broker.server.engine.core.batch import Batch
 from broker.server.holders.acme.ca_hostname import certificate_has_name
 from broker.server.monitoring.shared_settings import apply
 from broker.server.monitoring.shared_settings.state import SharingState
+from broker.wire import released_wording
 from broker.wire.ids import Service
 from broker.wire.monitoring.sharing import FeatureReport
 from broker.wire.processes.watchdog import ON_DEMAND_GROUPS
@@ -201,7 +202,7 @@ def _check_ca_name(sharing: SharingState, feature: shared.SharedFeature) -> Find
     name = _get_ca_name(sharing, feature) if sharing.addresses else ""
     if not sharing.addresses.get(name) or _leads_to(sharing, name, sharing.node.addresses):
         return None
-    return f"{name} {OMITS_STANDBY}", _format_record_hint(sharing, name)
+    return f"{name} {released_wording.OMITS_STANDBY}", _format_record_hint(sharing, name)
 
 
 def _check_crl_url(sharing: SharingState) -> Finding | None:

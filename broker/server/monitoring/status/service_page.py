@@ -136,5 +136,6 @@ def _iter_alerts(
         if about_id == member_id and label in labels.split(",") and key not in seen:
             seen.add(key)
             is_fault = notice.severity != "info"
-            text = f"{notice.summary}: {notice.detail}" if is_fault else notice.summary
-            yield wire.ServiceAlert(notice.at, text.rstrip(": ")[:TEXT_LENGTH_MAX], is_fault)
+            has_detail = is_fault and notice.detail
+            text = f"{notice.summary}: {notice.detail}" if has_detail else notice.summary
+            yield wire.ServiceAlert(notice.at, text[:TEXT_LENGTH_MAX], is_fault)

@@ -5,9 +5,8 @@ from typing import NamedTuple
 
 from broker.server.rules.failover_election.inputs import ElectionConfig, ElectionInputs
 from broker.wire.node import TakeoverMode
+from broker.wire.released_wording import UNWITNESSED
 
-UNWITNESSED = "not confirmed by another host"
-"""Stored in the journal as part of a promotion's evidence, and read back from there."""
 WITNESSES_LISTED_MAX = 8
 ISOLATED = "isolated: no contact with any other host for a full grace period"
 

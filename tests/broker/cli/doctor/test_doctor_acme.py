@@ -22,7 +22,7 @@ def find_dns_record_problems(*addresses: str) -> list[tuple[str, str]]:
     """Return (detail, hint) for each problem with a name that resolves to these addresses."""
     return [
         (detail, hint.partition(";")[0])
-        for detail, hint in compare_dns_records(NAME, frozenset(addresses), KEY_HOLDER_ADDRESSES)
+        for detail, hint, _ in compare_dns_records(NAME, frozenset(addresses), KEY_HOLDER_ADDRESSES)
     ]
 
 

@@ -232,16 +232,15 @@ def build_incomplete_error(
     """Build the error for a request that failed or timed out."""
     if status is not None and (fault := _get_source_fault(status.report)):
         return ConflictError(f"{summary}: {fault.reason}", hint=fault.remedy)
-    detail = (status and status.report.detail) or "no response from the node yet"
+    detail = (status and status.fault) or "no response from the node yet"
     if status is not None and status.awaits_approval:
         hint = "after the approval, this host finishes by itself; check with"
     elif status is not None and status.is_paused:
         hint = "find the cause in the service's log, fix it and repeat this command; check with"
     else:
         hint = "this host keeps retrying; check progress with"
-    if status is not None and status.hint:
-        detail = detail.removesuffix(f" ({status.hint})")
-        hint = f"{status.hint}; {hint}"
+    if status is not None and status.remedy:
+        hint = f"{status.remedy}; {hint}"
     return ConflictError(f"{summary}: {detail}", hint=f"{hint}: {ctx.format_command('cert list')}")
 
 

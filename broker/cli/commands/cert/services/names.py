@@ -16,6 +16,7 @@ from broker.common.deploy.service import (
     list_configs,
 )
 from broker.common.errors import ConflictError, ForbiddenError
+from broker.wire import released_wording
 
 
 def request_more(
@@ -80,7 +81,7 @@ def _is_ready_to_drop(names: tuple[str, ...], status: ServiceStatus | None) -> b
 
 def _is_cause(names: tuple[str, ...], refusal: str) -> bool:
     """Return whether the CA objects to one of the names, such as an address that has moved."""
-    return any(repr(name) in refusal for name in names)
+    return any(released_wording.quotes_name(refusal, name) for name in names)
 
 
 def withdraw(
@@ -97,9 +98,8 @@ def withdraw(
     else:
         service.delete(ctx, keep_files=_may_be_in_use(config))
         summary = f"{config.label} was not added"
-    reason = status.report.detail.removesuffix(f" ({status.hint})")
-    hint = f"{status.hint or 'choose other names'}; then repeat this command"
-    return ConflictError(f"{summary}: {reason}", hint=hint)
+    hint = f"{status.remedy or 'choose other names'}; then repeat this command"
+    return ConflictError(f"{summary}: {status.fault}", hint=hint)
 
 
 def clear_withdrawn(ctx: CLIContext, service: ServiceFiles, place: str) -> None:

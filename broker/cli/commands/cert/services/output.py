@@ -194,8 +194,8 @@ def print_next_steps(
 ) -> int:
     """Say what keeps the service from using its certificate, and return the exit status."""
     sys.stdout.flush()  # in a pipe, the result would come between the advice and its lines
-    for code, warning in unit_warnings.find(config):
-        ctx.screen.warn(code, warning, config.label)
+    for code, detail, hint in unit_warnings.find(config):
+        ctx.screen.warn(code, f"{detail}; {hint}", config.label)
     if access_problem := destination.find_access_problem(config):
         ctx.screen.warn(ProblemCode.SERVICE_FILES_UNREADABLE, access_problem, config.label)
     if (result := read_last_deployment_result(service.path)).is_unverified:

@@ -4,17 +4,16 @@ The text is for the operator. Machines are identified by address, because two of
 same name. Every command must work exactly as printed.
 """
 
-import re
 import shlex
 from collections.abc import Callable
 
 from broker.common.display.formatting import short_id
 from broker.common.duration import format_duration
+from broker.wire import released_wording
 from broker.wire.cluster.failover import MergeConflictSideView
 from broker.wire.journal.facts import ConflictSide
 from broker.wire.people.access import KIND_NOUNS, AccessKind
 
-_LEGACY_SIDE = re.compile(r"(?:member ([0-9a-f]+) \(.*\), )?by (\S+) in term \d+, row \d+")
 _KEY_HOLDER_ROLES = frozenset({"nominated", "standby"})
 
 ConflictText = tuple[str, tuple[str, ...]]
@@ -26,8 +25,11 @@ def parse_legacy_conflict_side(text: str) -> ConflictSide | None:
 
     Returns None if the text cannot be parsed.
     """
-    match = _LEGACY_SIDE.search(text)
-    return None if match is None else ConflictSide(match[2], member_id=match[1] or "")
+    side = released_wording.parse_conflict_side(text)
+    if side is None:
+        return None
+    node, member_id = side
+    return ConflictSide(node, member_id=member_id)
 
 
 def describe_conflict(

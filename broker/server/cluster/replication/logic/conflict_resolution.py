@@ -28,7 +28,6 @@ from msgspec.structs import replace
 
 from broker.common.display.formatting import format_rfc3339
 from broker.common.display.policy_text import describe_policy_differences
-from broker.common.display.rejoin_hint import NAME_LOST_REASONS
 from broker.common.errors import StaleTermError
 from broker.server.cluster.replication.logic import merge
 from broker.server.cluster.replication.logic.merge_entries import build_merge_entry_set
@@ -40,6 +39,7 @@ from broker.wire.journal.logical_timestamps import (
     TimestampedFact,
     get_original_logical_timestamp,
 )
+from broker.wire.released_wording import MERGE_REASON_PREFIX, NAME_LOST_REASONS
 
 REPEATED_RULE = "repeated"
 
@@ -440,7 +440,7 @@ def _format_revocation_reason(fact_set: merge.MergeEntrySet, resolution: Conflic
         host=_get_host_name_or_unknown(fact_set, winner.member_id)
     )
     return (
-        f"{facts.MERGE_REASON_PREFIX}{reason}, on {winner.logical_time.node} at "
+        f"{MERGE_REASON_PREFIX}{reason}, on {winner.logical_time.node} at "
         f"{format_rfc3339(winner.logical_time.at)}"
     )
 

@@ -19,7 +19,7 @@ from broker.server.monitoring.notifications.logic.alerts import (
     parse_problem_subject,
     sanitize_line,
 )
-from broker.server.monitoring.notifications.logic.messages import EXPIRES, TEXTS, get_alert_text
+from broker.server.monitoring.notifications.logic.messages import TEXTS, get_alert_text
 from broker.wire.monitoring.notifications import NoticeEvent, Notification, NotificationOutboxEntry
 from broker.wire.monitoring.problems import HealthProblem
 
@@ -172,14 +172,14 @@ class NotificationBuilder(msgspec.Struct, frozen=True):
     def build_alert_notification(self, notice_id: str, alert: Alert) -> Notification:
         left_s = int(alert.mark) - self.now if alert.mark else None
         text = get_alert_text(alert)
-        if left_s is not None and left_s <= 0:
-            text = replace(text, summary=text.summary.replace(EXPIRES, "has expired"))
+        is_expired = left_s is not None and left_s <= 0
         left = format_time_remaining(left_s or 0)
         _, service = parse_service_subject(alert.about)
         values = {
             "host": alert.host,
             "detail": alert.detail,
             "left": left,
+            "expires": "has expired" if is_expired else f"expires in {left}",
             "service": service.replace(",", ", "),
         }
         values["problem"] = parse_problem_subject(alert.about)[1]

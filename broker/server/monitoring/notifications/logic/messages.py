@@ -14,6 +14,8 @@ from broker.wire.monitoring.notifications import NoticeEvent, Severity
 class AlertText(msgspec.Struct, frozen=True, kw_only=True):
     """Format strings for one event, which may use `{host}`, `{detail}` and `{left}`.
 
+    `{expires}` becomes "expires in 2d", or "has expired" once no time is left.
+
     Those about a service may also use `{service}`, and those about a problem `{problem}`.
 
     Attributes:
@@ -30,8 +32,6 @@ class AlertText(msgspec.Struct, frozen=True, kw_only=True):
     hint: str = ""
 
 
-EXPIRES = "expires in {left}"
-"""The phrase of a summary that becomes "has expired" once no time is left."""
 TEXTS: Mapping[NoticeEvent, AlertText] = MappingProxyType(
     {
         "renewal.failed": AlertText(
@@ -63,7 +63,7 @@ TEXTS: Mapping[NoticeEvent, AlertText] = MappingProxyType(
         ),
         "member.expiring": AlertText(
             severity="warning",
-            summary="the certificate of {host} expires in {left} and has not been renewed",
+            summary="the certificate of {host} {expires} and has not been renewed",
             many="the certificates of {count} hosts expire soon and were not renewed",
             impact="Clients and other hosts reject a certificate as soon as it expires.",
             hint="certmesh host show {host}",
@@ -155,21 +155,21 @@ TEXTS: Mapping[NoticeEvent, AlertText] = MappingProxyType(
         ),
         "ca.expiring": AlertText(
             severity="warning",
-            summary="the CA certificate expires in {left}, and all issued certificates with it",
+            summary="the CA certificate {expires}, and all issued certificates with it",
             many="{count} CA certificates expire soon",
             impact="After that, clients reject every certificate and nothing can be issued.",
             hint="{detail}",
         ),
         "root.expiring": AlertText(
             severity="warning",
-            summary="the cross-signature by the external root expires in {left}",
+            summary="the cross-signature by the external root {expires}",
             many="{count} cross-signatures by external roots expire soon",
             impact="After that, devices that trust only the external root reject all certificates.",
             hint="{detail}",
         ),
         "guest.expiring": AlertText(
             severity="warning",
-            summary="the certificate of {host} expires in {left}",
+            summary="the certificate of {host} {expires}",
             many="the certificates of {count} devices or services expire soon",
             impact="Connections fail from then on, unless the device gets a new certificate.",
             hint="{detail}",
@@ -183,7 +183,7 @@ TEXTS: Mapping[NoticeEvent, AlertText] = MappingProxyType(
         ),
         "ssh.expiring": AlertText(
             severity="warning",
-            summary="the SSH certificate of {host} expires in {left}",
+            summary="the SSH certificate of {host} {expires}",
             many="the SSH certificates of {count} people expire soon",
             impact="The person cannot log in with it from then on.",
             hint="{detail}",

@@ -485,6 +485,7 @@ def test_status_json_includes_outage_budget(console: FakeConsole, certmesh: Cert
     body = certmesh("status", "--json").body
     assert body["outage"] == {
         "deployment": "",
+        "service": None,
         "budget_s": 7 * DAY_S,
         "planned_s": 8 * DAY_S,
         "met": True,

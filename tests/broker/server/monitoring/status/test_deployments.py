@@ -13,7 +13,12 @@ from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.services import check_deployments
 from broker.common.clock import wall_clock_s
 from broker.common.display import hints
-from broker.common.display.health import format_remedy, name_first_expiring_deployment
+from broker.common.display.health import (
+    find_first_expiring_deployment,
+    format_remedy,
+    is_about,
+    summarize,
+)
 from broker.common.errors import NotFoundError
 from broker.common.units import UnixSeconds
 from broker.server.engine.peers.released_services import REVOKED_DELAY_S
@@ -28,6 +33,7 @@ from broker.wire.certificates.deployments import (
     REPORTS_BYTES_MAX,
     DeploymentReport,
     DeploymentsView,
+    DetailParts,
     ListDeployments,
 )
 from broker.wire.certificates.guests import (
@@ -180,7 +186,7 @@ def test_outage_tolerance_ends_with_the_deployed_service_certificate(mesh: InPro
     assert issue(mesh).not_after != deployed.not_after
     for node in (atlas, mesh["nas"]):
         assert get_status(node).survives_until == deployed.not_after
-        assert name_first_expiring_deployment(get_status(node)) == "service wiki on nas"
+        assert find_first_expiring_deployment(get_status(node)) == ("nas", "wiki")
         assert read_metric(node, Metric.SURVIVES_UNTIL_TIMESTAMP_SECONDS) == {
             (): deployed.not_after
         }
@@ -213,7 +219,7 @@ def test_member_counts_its_own_ssh_host_certificate(mesh: InProcessMesh) -> None
     nas, not_after = mesh["nas"], UnixSeconds(wall_clock_s() + HOUR_S)
     report_ssh(nas, SSHHostReport("served", serial="ab" * 8, not_after=not_after))
     assert get_status(nas).survives_until == not_after
-    assert name_first_expiring_deployment(get_status(nas)) == "SSH on nas"
+    assert find_first_expiring_deployment(get_status(nas)) == ("nas", "")
 
 
 def test_hint_leads_to_the_settings_until_a_service_has_been_served(mesh: InProcessMesh) -> None:
@@ -804,3 +810,33 @@ def test_remedy_is_a_command_that_the_host_has(
     monkeypatch.setattr("broker.server.holders.roster.heartbeat.CURRENT_LEVEL", level)
     report(mesh, fail(issue(mesh), "probe"))
     assert command in list_warnings(mesh["atlas"])[0]
+
+
+@pytest.mark.parametrize("is_older", [False, True])
+def test_hint_of_a_report_is_the_remedy_and_not_a_part_of_the_summary(mesh, is_older):
+    cause = "the CA cannot decide (it is locked)"
+    hint = "ask its operator"
+    detail = f"{cause} ({hint})"
+    waiting = replace(issue(mesh), verdict="waiting", step="issue", detail=detail)
+    if is_older:
+        report(mesh, replace(waiting, approval_hint=hint))
+    else:
+        report(mesh, replace(waiting, parts=DetailParts(cause, hint)))
+    status = get_status(mesh["nas"])
+    [entry] = [entry for entry in status.deployments if entry.name == "wiki"]
+    [problem] = [problem for problem in status.problems if is_about(problem, entry)]
+    assert cause in summarize(problem)
+    assert f"({cause}" not in summarize(problem)
+    assert hint not in summarize(problem)
+    assert hint in format_remedy(problem)
+    assert hint in problem.text
+    assert entry.detail == detail
+    assert is_about(replace(problem, text="reworded"), entry)
+    assert is_about(replace(problem, deployment=""), entry)  # from an older broker
+
+
+def test_first_expiring_service_is_read_from_the_text_of_an_older_primary(mesh):
+    status = get_status(mesh["atlas"])
+    for text, service in (("service wiki on nas", "wiki"), ("SSH on nas", "")):
+        outage = replace(status.outage, weakest="nas", deployment=text, service=None)
+        assert find_first_expiring_deployment(replace(status, outage=outage)) == ("nas", service)
