@@ -237,13 +237,18 @@ class Watchdog:
             name: start for name in recently_started if (start := starts.load(name)) is not None
         }
         return report.ProcessSnapshot(
-            tuple(row for row in state.rows if not row.is_dormant),
+            tuple(row for row in state.rows if not row.is_dormant and not self._is_retired(row)),
             state.instances,
             state.exits,
             state.repairs,
             start_records,
             state.registered_pids,
         )
+
+    def _is_retired(self, row: restart_rules.ProcessInfo) -> bool:
+        """Return whether the watchdog stopped a program that is not needed, which is no fault."""
+        is_running = row.state in restart_rules.RUNNING_STATES
+        return row.program in self.state.stopped_programs and not is_running
 
     def _read_process_table(self) -> bool:
         state = self.state

@@ -238,3 +238,20 @@ def test_ticker_stops_ticking_when_idle_and_resumes_on_wake(
     found.stop()
     os.close(reader)
     os.close(writer)
+
+
+@pytest.mark.parametrize(("unneeded", "reported"), [(("notify",), []), ((), ["notify"])])
+def test_stopped_program_is_reported_unless_the_watchdog_retired_it(paths, unneeded, reported):
+    supervisor, client = mock.Mock(), mock.Mock(beat_every_ms=5000)
+    supervisor.list_processes.return_value = (ProcessInfo("notify", "notify", 7, "RUNNING", 0),)
+    client.collect.return_value = []
+    with install_fake_clock():
+        client.heard_ms = boottime_ms()
+        watchdog = Watchdog(client, supervisor, paths, 15_000)
+        watchdog.run_iteration(boottime_ms(), hinted=True)
+        reply = OverdueProcessesView((), unneeded=unneeded)
+        client.collect.side_effect = [[ReplyEnvelope(b"0" * 16, reply)], []]
+        watchdog.run_iteration(boottime_ms(), hinted=False)
+        supervisor.list_processes.return_value = (ProcessInfo("notify", "notify", 0, "STOPPED", 0),)
+        watchdog.run_iteration(boottime_ms(), hinted=True)
+    assert [row.program for row in client.post.call_args.args[0].processes] == reported
