@@ -12,6 +12,7 @@ from broker.wire.cluster.backup_copies import BackupCopies
 from broker.wire.cluster.failover import StandbyListEntry
 from broker.wire.monitoring.problems import HealthProblem
 from broker.wire.processes.watchdog import PendingProcessRestart, SupervisedProcessEntry
+from broker.wire.releases import Release
 
 UNREACHABLE_KEY_HOLDERS_MAX = 16
 """Maximum number of unreachable key holders that a member reports."""
@@ -188,6 +189,8 @@ class MemberListEntry(Body, frozen=True):
     interval of a timer member, or 0. `serving_until` is the expiry of the served certificate.
     `offline` is true if its heartbeats have stopped, whatever its `state`. In the view of one
     member, `ends_with` names its service, or SSH, if that certificate expires first.
+    `release` is the one that it last reported, or empty, and `is_behind` says that the primary runs
+    a newer one.
     """
 
     host: ids.Host
@@ -214,6 +217,8 @@ class MemberListEntry(Body, frozen=True):
     serving_until: ids.UnixSeconds | None = None
     offline: bool = False
     ends_with: ids.Text = ""
+    release: Release = ""
+    is_behind: bool = False
 
 
 @with_schema_name("OutageView")

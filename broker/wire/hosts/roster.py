@@ -16,6 +16,7 @@ from broker.wire.monitoring.reporters import ReporterStatus, TargetOffer
 from broker.wire.node import UNREACHABLE_KEY_HOLDERS_MAX, MemberListEntry, NodeEndpoint
 from broker.wire.people.ssh_trust import SSHAnchors, SSHHostReport
 from broker.wire.processes.timer import INTERVAL_S_MAX
+from broker.wire.releases import Release
 
 
 class AuthenticatedPeer(Body, frozen=True):
@@ -354,6 +355,7 @@ class HeartbeatBody(Body, frozen=True):
         sessions: The people with a dashboard session on it.
         copies: Its copies of the backup, or None if it cannot keep any.
         reporter: The alert targets that it holds, or None from releases that cannot report.
+        release: The release that it runs, or "" from 0.6.0 and earlier.
     """
 
     pin: ids.Hex
@@ -383,6 +385,7 @@ class HeartbeatBody(Body, frozen=True):
     sessions: ids.SessionNames = ()
     copies: CopyReport | None = None
     reporter: ReporterStatus | None = None
+    release: Release = ""
 
 
 class RecordHeartbeat(HeartbeatBody, Request, frozen=True, kw_only=True, tag="record-heartbeat"):
@@ -399,11 +402,11 @@ class HeartbeatAnswer(Reply, frozen=True, tag="heartbeat-answer"):
     roster use to schedule renewal. `twin` is the address of another machine that used the caller's
     identity first; the caller's report is then not recorded. `tells` says whether the primary
     notifies the same targets about the caller's alerts, and is null from other nodes. `fact_level`
-    is the responder's, as in `HeartbeatBody`. `renew_serial` asks a timer member to renew that
-    certificate, in place of a push renewal. `wants_bundle` asks the caller to report its bundle,
-    which may list revocations that the primary has lost. If the active primary sends no
-    `target_offer`, the caller deletes the alert targets that it was lent. `renew_services` are
-    repeated until the caller has answered them.
+    and `release` are the responder's. `renew_serial` asks a timer member to renew that certificate,
+    in place of a push renewal. `wants_bundle` asks the caller to report its bundle, which may list
+    revocations that the primary has lost. If the active primary sends no `target_offer`, the caller
+    deletes the alert targets that it was lent. `renew_services` are repeated until the caller has
+    answered them.
     """
 
     valid: bool
@@ -425,6 +428,7 @@ class HeartbeatAnswer(Reply, frozen=True, tag="heartbeat-answer"):
     copy_offer: CopyOffer | None = None
     target_offer: TargetOffer | None = None
     renew_services: ServiceRenewals = ()
+    release: Release = ""
 
 
 class GetHeartbeatPlan(Request, frozen=True, tag="prepare-heartbeat"):

@@ -430,7 +430,7 @@ class InProcessMesh:
                 tells = None if self.levels[target.host] == BASE_LEVEL else answer.tells
                 reported = _get_reported_level(self.levels[target.host])
                 answer = msgspec.structs.replace(
-                    answer, fact_level=reported, tells=tells, deployments=None
+                    answer, fact_level=reported, release="", tells=tells, deployments=None
                 )
             node.ask(Service.HEARTBEAT, ReportHeartbeatReply(target.host, answer), Ack)
 
@@ -447,6 +447,7 @@ class InProcessMesh:
             reporter=None,
             deployments=None,
             fact_level=_get_reported_level(level),
+            release="",
         )
 
     def sync(self, node: InProcessNode) -> str:

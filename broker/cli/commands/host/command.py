@@ -88,7 +88,7 @@ def list_(
     if ctx.json:
         ctx.screen.print_json("member-list", to_json_value(view))
         return
-    table.print_member_table(ctx.screen, view.members, wall_clock_s())
+    table.print_member_table_with_releases(ctx.screen, view.members, wall_clock_s())
     if view.next_after:
         ctx.screen.print_note(
             f"{view.total} hosts in total; for the next page, use --after {view.next_after}"

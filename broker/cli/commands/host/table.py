@@ -54,6 +54,17 @@ def print_member_table(screen: Screen, members: tuple[MemberListEntry, ...], now
     screen.print_table(HEADINGS, [_format_member_row(member, now) for member in members])
 
 
+def print_member_table_with_releases(
+    screen: Screen, members: tuple[MemberListEntry, ...], now: int
+) -> None:
+    rows = [(*_format_member_row(m, now), _format_release(m, "behind")) for m in members]
+    screen.print_table((*HEADINGS, "RELEASE"), rows)
+
+
+def _format_release(member: MemberListEntry, mark: str) -> str:
+    return f"{member.release}, {mark}" if member.is_behind else member.release or "-"
+
+
 def _format_member_row(member: MemberListEntry, now: int) -> tuple[str, ...]:
     last_seen = format_age(member.last_seen_at, now)
     if member.state == "revoked":
@@ -87,6 +98,7 @@ def build_member_detail_rows(member: MemberListEntry, now: int) -> list[tuple[st
         ("address", member.address or "-"),
         ("joined", "-" if member.joined_at is None else format_rfc3339(member.joined_at)),
         ("last seen", format_age(member.last_seen_at, now)),
+        ("release", _format_release(member, "behind the primary")),
         ("certificate", _format_cert_deployment_state(member)),
         ("reported", _describe_served_certificate(member, now)),
         ("validity", _describe_ca_outage_tolerance(member, now)),

@@ -46,6 +46,7 @@ class MemberPresence(Body, frozen=True):
     sessions: tuple[str, ...] = ()
     went_silent: bool = False
     copies: CopyReport | None = None
+    release: str = ""
 
     @property
     def has_copies(self) -> bool:

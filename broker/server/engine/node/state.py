@@ -89,7 +89,7 @@ class MeshStateLearnedFromPeers(msgspec.Struct):
         original_address: If this node is a clone, the address of the original machine.
         answered_ms: When each key holder last answered, or was first contacted.
         unanswered: How many heartbeats each key holder was sent since it last answered.
-        levels: The fact level in each key holder's last answer.
+        releases: The release of each key holder, according to its last answer.
         primary_heard_ms: When the primary last answered a heartbeat of this broker run.
     """
 
@@ -116,7 +116,7 @@ class MeshStateLearnedFromPeers(msgspec.Struct):
     notify_delegation: AlertDelegationToPrimary | None = None
     answered_ms: dict[str, Millis] = msgspec.field(default_factory=dict)
     unanswered: dict[str, int] = msgspec.field(default_factory=dict)
-    levels: dict[str, int] = msgspec.field(default_factory=dict)
+    releases: dict[str, str] = msgspec.field(default_factory=dict)
     primary_heard_ms: Millis | None = None
 
     @property

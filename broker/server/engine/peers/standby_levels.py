@@ -32,12 +32,13 @@ class PrimaryJournalFormatLevel(Body, frozen=True):
     host: str
     level: int
     since: UnixSeconds
+    release: str = ""
 
 
 def record_primary_level(
     node: NodeState, batch: Batch, host: str, answer: HeartbeatAnswer, now: UnixSeconds
 ) -> None:
-    """Store the primary's journal format version from its heartbeat reply, if it has changed."""
+    """Store the primary's release and fact level from its heartbeat reply, if they changed."""
     if answer.primary is None or answer.primary.host != host:
         return
     level = fact_levels.infer_node_level(
@@ -45,10 +46,13 @@ def record_primary_level(
     )
     known = load_primary_level(node)
     # A primary omits `tells` while it hands over, which does not make it an older release.
-    if known is None or known.host != host or level not in {known.level, fact_levels.BASE_LEVEL}:
-        batch.set_node_local_value(
-            LOCAL_PRIMARY_LEVEL, encode_untagged_struct(PrimaryJournalFormatLevel(host, level, now))
-        )
+    if (
+        known is None
+        or (known.host, known.release) != (host, answer.release)
+        or level not in {known.level, fact_levels.BASE_LEVEL}
+    ):
+        report = PrimaryJournalFormatLevel(host, level, now, answer.release)
+        batch.set_node_local_value(LOCAL_PRIMARY_LEVEL, encode_untagged_struct(report))
 
 
 def load_primary_level(node: NodeState) -> PrimaryJournalFormatLevel | None:
@@ -63,11 +67,9 @@ def get_member_level(node: NodeState, member: MemberRow) -> int:
     """
     if member.host == node.host:
         return fact_levels.CURRENT_LEVEL
-    presence = node.presence.get(member.member_id)
-    primary = load_primary_level(node)
-    heard_at = presence.seen_at if presence is not None else 0
-    if primary is not None and primary.host == member.host and heard_at < primary.since:
+    if primary := find_report_as_primary(node, member):
         return primary.level
+    presence = node.presence.get(member.member_id)
     if presence is None:
         return fact_levels.CURRENT_LEVEL
     return fact_levels.infer_node_level(
@@ -75,18 +77,14 @@ def get_member_level(node: NodeState, member: MemberRow) -> int:
     )
 
 
-def list_older_key_holders(node: NodeState) -> tuple[str, ...]:
-    """Return the key holders that this node, in any role, knows to run 0.5.0 or earlier."""
-    if node.role in {"primary", "standby"}:
-        holders = (*node.ledger.list_ca_key_holders(), *node.ledger.list_nominated_standbys())
-        levels = {member.host: get_member_level(node, member) for member in holders}
-    else:
-        primary = load_primary_level(node)
-        known = ({primary.host: primary.level} if primary else {}) | node.mesh_view.levels
-        levels = {
-            host: known[host] for host in node.get_other_key_holder_endpoints().keys() & known
-        }
-    return tuple(sorted(h for h, level in levels.items() if level <= fact_levels.OWNERS_LEVEL))
+def find_report_as_primary(node: NodeState, member: MemberRow) -> PrimaryJournalFormatLevel | None:
+    """Return what a member reported as the primary, unless it has sent a heartbeat since."""
+    primary = load_primary_level(node)
+    presence = node.presence.get(member.member_id)
+    heard_at = presence.seen_at if presence is not None else 0
+    if primary is not None and primary.host == member.host and heard_at < primary.since:
+        return primary
+    return None
 
 
 def member_supports_journal_format(node: NodeState, member: MemberRow) -> bool:

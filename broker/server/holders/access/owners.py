@@ -10,7 +10,7 @@ from broker.server.authority.names import owners
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
-from broker.server.engine.peers import gaps, standby_levels
+from broker.server.engine.peers import gaps, host_releases
 from broker.server.holders.access import lookup as access
 from broker.server.holders.roster import sessions
 from broker.server.holders.roster.state import RosterState
@@ -63,7 +63,7 @@ def _require_ownable_host(roster: RosterState, host: str) -> None:
             f"{host} is the primary or a standby, which must not end with a person's access",
             hint=f"if it is somebody's own machine, first: certmesh standby remove {host}",
         )
-    if older := standby_levels.list_older_key_holders(roster.node):
+    if older := host_releases.list_key_holders_before(roster.node, "0.6.0"):
         raise errors.ConflictError(
             "after a failover, an older release would overlook the owner of a host",
             hint=f"upgrade certmesh on {', '.join(older)} and restart it, then try again",

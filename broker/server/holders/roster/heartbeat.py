@@ -68,6 +68,7 @@ from broker.server.holders.roster.state import RosterState
 from broker.server.ledger.rows import MemberRow
 from broker.server.rules.policy.names import make_tls_server_name
 from broker.server.rules.policy.rules import validate_endpoint
+from broker.wire import releases
 from broker.wire.base import Ack
 from broker.wire.codec import encode_untagged_struct
 from broker.wire.events import BundleChanged, RoleChanged, RosterSyncRequested
@@ -149,6 +150,7 @@ def record_heartbeat(
             roster.renewal, member.member_id, caller.now
         ),
         fact_level=CURRENT_LEVEL,
+        release=releases.CURRENT,
         deployments=deployments.build_reply(
             node, member.member_id, request.deployments, is_standby=member.role == "standby"
         ),
@@ -193,6 +195,7 @@ def _build_presence(
         timer_s=request.timer_s if member.role == "member" else 0,
         ssh=request.ssh,
         fact_level=request.fact_level,
+        release=request.release,
         check_crl=request.check_crl,
         sessions=request.sessions,
         copies=request.copies,
@@ -401,6 +404,7 @@ def prepare_heartbeat(
         missed=missed,
         ssh=own.ssh,
         fact_level=CURRENT_LEVEL,
+        release=releases.CURRENT,
         deployments=deployments.build_exchange(
             node, _get_primary_id_if_standby(node), with_reports=bool(outdated)
         ),
@@ -467,7 +471,7 @@ def handle_heartbeat_reply(
     view.rejected_by.pop(request.host, None)
     if not request.elsewhere:  # renewals and replication use only the known addresses
         silent_key_holders.record_answer(node, request.host, caller.now_ms)
-    view.levels[request.host] = answer.fact_level
+    view.releases[request.host] = releases.identify(answer.release, answer.fact_level)
     deployments.record_copy_held_by(node, batch, request.host, answer.deployments)
     leader = node.get_remote_primary_endpoint()
     if leader is not None and leader.host == request.host:

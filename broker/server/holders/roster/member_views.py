@@ -12,7 +12,7 @@ from broker.server.engine.node.logic.certificate import (
     DeploymentStatusInputs,
     compute_deployment_status,
 )
-from broker.server.engine.peers import host_services
+from broker.server.engine.peers import host_releases, host_services
 from broker.server.engine.peers.presence import (
     compute_possibly_online_timeout_s,
     get_last_seen_time,
@@ -22,6 +22,7 @@ from broker.server.holders.renewal_scheduling import deployment_reports, due_ren
 from broker.server.holders.roster.state import RosterState
 from broker.server.ledger.rows import CertificateRow, MemberRow
 from broker.server.rules.policy.renewal_schedule import compute_renewal_due_time
+from broker.wire import releases
 from broker.wire.certificates.expiry_dates import (
     EarliestHostExpiry,
     ExpiryDates,
@@ -50,6 +51,10 @@ class MemberSummaryBuilder:
     def _fraction(self) -> float | None:
         mesh = self._roster.node.get_mesh_row()
         return mesh.policy.renew_at if mesh is not None else None
+
+    @cached_property
+    def _primary_release(self) -> str:
+        return host_releases.get_for_primary(self._roster.node)
 
     def build_member_list_entry(
         self, row: MemberRow, certificate: CertificateRow | None
@@ -83,6 +88,7 @@ class MemberSummaryBuilder:
             state = "uncontacted"
             offline = False
         refusal = refusals.find(self._roster.renewal, row, certificate, self._now)
+        release = host_releases.get_for_member(node, row) if active else ""
         return MemberListEntry(
             host=row.host,
             member_id=row.member_id,
@@ -107,6 +113,8 @@ class MemberSummaryBuilder:
             timer_s=timer_s,
             serving_until=row.serving_until,
             offline=offline,
+            release=release,
+            is_behind=releases.is_before(release, self._primary_release),
         )
 
     def _get_member_heartbeat_timeout_s(self, row: MemberRow) -> int:
@@ -222,4 +230,6 @@ def build_local_node_summary(roster: RosterState, now: UnixSeconds) -> MemberLis
         served_detail=own.detail or own.damage,
         serving_until=serving,
         ends_first=end.part if end is not None else "certificate",
+        release=releases.CURRENT,
+        is_behind=releases.is_before(releases.CURRENT, host_releases.get_for_primary(node)),
     )

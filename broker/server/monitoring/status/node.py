@@ -17,7 +17,7 @@ from broker.server.engine.core.handler import ALL_SERVICES, handler
 from broker.server.engine.node import clock
 from broker.server.engine.node.endpoints import get_mesh_domain, get_primary_endpoint
 from broker.server.engine.node.state import MembershipRejection
-from broker.server.engine.peers import standby_levels
+from broker.server.engine.peers import host_releases
 from broker.server.engine.processes.logic.liveness import RegisteredWorker
 from broker.server.holders.renewal_scheduling.deployed_certificates import list_certificates_in_use
 from broker.server.holders.renewal_scheduling.due_renewals import get_renew_at_lifetime_fraction
@@ -192,7 +192,7 @@ def _build_status_view(
         lent_targets=lent_targets.get_settings(status.sharing).configured_target_names,
         has_older_primary=primary is not None
         and primary.host not in status.node.deployments.held_by,
-        older_key_holders=standby_levels.list_older_key_holders(status.node),
+        older_key_holders=host_releases.list_key_holders_before(status.node, "0.6.0"),
         features=tuple(name for name, is_on in features.items() if is_on),
     )
 
