@@ -46,7 +46,7 @@ def _make_renewals(broker: InProcessBroker) -> list[RenewCallerCertificate]:
         for member, row in broker.ledger.list_members_page("m", MEMBERS)
         if row is not None
     )
-    return [RenewCallerCertificate(peer, make_csr(peer.host)) for peer in peers]
+    return [RenewCallerCertificate(peer=peer, csr=make_csr(peer.host)) for peer in peers]
 
 
 def _dispatch(broker: InProcessBroker, requests: Sequence[RenewCallerCertificate]) -> None:

@@ -11,6 +11,7 @@ from bench.member_clients import UNTHROTTLED, make_renewal_body, open_member_con
 from bench.process_usage import live_processes_cpu_time_s, read_process_tree_pss_mb
 from bench.report import BenchmarkResult, summarize_samples
 from bench.resource_usage import WARM_UP_S
+from broker.wire.routes import mesh_routes
 
 CLIENTS = 16
 BATCHES = 24
@@ -67,7 +68,9 @@ def _compare_renewals(*primaries: BenchNode) -> list[BenchmarkResult]:
                 for side in TURNS[number % 2]:
                     hosts = [member.host for member in batches[side]]
                     bodies = [[make_renewal_body(host) for _ in range(RENEWALS)] for host in hosts]
-                    rates[side].append(measure_requests_per_s(callers[side], "/v1/renew", bodies))
+                    rates[side].append(
+                        measure_requests_per_s(callers[side], mesh_routes.RENEW.path, bodies)
+                    )
             step_ca_rates.append(_measure_rekeys_per_s(step_ca_callers))
     return [
         summarize_samples("renewal_ratio", _divide(*rates), "", at_least=1),

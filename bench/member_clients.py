@@ -11,7 +11,7 @@ import msgspec
 from bench.https_load_generator import HTTPSClient, connect_https_client
 from bench.loopback_nodes import PORTS, BenchNode
 from bench.standalone_broker import make_csr
-from broker.wire.mesh_api import RenewCertificateBody
+from broker.wire.hosts.renewal import RenewCertificateBody
 from broker.wire.node import Membership
 from tests.support.workers.fake_members import FakeMemberState
 

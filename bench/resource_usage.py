@@ -9,6 +9,7 @@ from bench.process_usage import live_processes_cpu_time_s, read_disk_writes_mb, 
 from bench.report import BenchmarkResult, summarize_samples
 from broker.common.units import DAY_S
 from broker.server.engine.peers.presence import RESAVE_INTERVAL_MS
+from broker.wire.routes import mesh_routes
 
 WARM_UP_S = 125
 """The watchdog and the renewal worker are busier in a node's first two minutes."""
@@ -55,6 +56,6 @@ def _renew_for_a_day(primary: BenchNode, member: BenchNode) -> None:
     for number, host in enumerate(primary.enroll_stand_in_members(HOSTS)):
         bodies = [make_renewal_body(host.host) for _ in range(RENEWALS_PER_HOST)]
         with open_member_connections(primary, [host], number) as callers:
-            measure_requests_per_s(callers, "/v1/renew", [bodies])
+            measure_requests_per_s(callers, mesh_routes.RENEW.path, [bodies])
     for node in (primary, member) * OWN_RENEWALS:
         node.certmesh("cert", "renew")

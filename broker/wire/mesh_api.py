@@ -1,17 +1,13 @@
-"""JSON bodies exchanged between nodes on the enrollment and mesh ports.
+"""The join body, invites and error documents. `wire.routes` declares the routes between nodes.
 
 Binary fields are base64-encoded, and certificates and CSRs are DER. The gateway enforces its body
 size limit before decoding.
 """
 
-from typing import Annotated
-
 import msgspec
-from msgspec import Meta
 
 from broker.wire import ids
 from broker.wire.base import Body, RedactedRepr, with_schema_name
-from broker.wire.cluster import signed_statements
 from broker.wire.node import NodeEndpoint
 
 
@@ -28,67 +24,6 @@ class JoinBody(RedactedRepr, Body, frozen=True):
     addresses: tuple[ids.Text, ...] = ()
     mesh_port: ids.Port = 7643
     enroll_port: ids.Port = 7642
-
-
-@with_schema_name("RenewBody")
-class RenewCertificateBody(Body, frozen=True):
-    """Body of POST /v1/renew."""
-
-    csr: ids.DER
-
-
-@with_schema_name("ListedBody")
-class CRLTestCertificatesBody(Body, frozen=True):
-    """Body of POST /v1/listed: a CSR for revoked test certificates.
-
-    A member presents those certificates to its own services to find out which CRL they have loaded.
-    """
-
-    csr: ids.DER
-
-
-@with_schema_name("InstalledBody")
-class ReportInstalledCertificateBody(Body, frozen=True):
-    """Body of POST /v1/installed."""
-
-    serial: ids.Hex
-    state: ids.ServedState
-    detail: ids.Text = ""
-
-
-@with_schema_name("RekeyBody")
-class RekeyCSRRequestBody(Body, frozen=True):
-    """Body of POST /v1/renewal/csr. `term` is the calling primary's term."""
-
-    term: ids.Term
-    mandate: signed_statements.SignedRenewalAuthorization | None = None
-
-
-@with_schema_name("InstallBody")
-class InstallCertificateBody(Body, frozen=True):
-    """Body of POST /v1/renewal/install."""
-
-    leaf: ids.DER
-    issuing: ids.DER
-    term: ids.Term
-    mandate: signed_statements.SignedRenewalAuthorization | None = None
-    cross: ids.DER = b""
-
-
-class RenewExpiredBody(Body, frozen=True):
-    """Body of POST /v1/renew-expired: a request to renew an already expired certificate."""
-
-    leaf: ids.DER
-    csr: ids.DER
-    signature: Annotated[bytes, Meta(max_length=128)]
-
-
-@with_schema_name("HelloBody")
-class KeyHolderProbeBody(Body, frozen=True):
-    """Body of POST /v1/hello, the liveness probe that CA key holders send to each other."""
-
-    claim: signed_statements.KeyHolderRoleReport
-    gossip: signed_statements.SignedStatementGossip = signed_statements.SignedStatementGossip()
 
 
 @with_schema_name("Problem")

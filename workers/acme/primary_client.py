@@ -11,12 +11,12 @@ from typing import TypeVar
 from broker.common import errors
 from broker.common.clock import boottime_ms
 from broker.wire.base import Reply
-from broker.wire.certificates.acme import ACMERelayBody, ACMERequest, RelayedACMEReply
+from broker.wire.certificates.acme import ACMERelayBody, ACMERequest
 from broker.wire.node import GetNode, NodeView
+from broker.wire.routes import mesh_routes
 from workers.shared.httpserver.routes import BrokerRequester, validate_request
 from workers.shared.peers.primary_relay import PrimaryRelay
 
-RELAY_PATH = "/v1/acme/relay"
 HOLD_MS = 25_000
 """How long a request is held. lego and Caddy time out after 30 s, certbot after 45 s."""
 REQUEST_TIMEOUT_MS = 5_000
@@ -83,7 +83,7 @@ class PrimaryClient:
             if primary is None or primary.host == node.host:
                 raise
         body = ACMERelayBody(request)
-        reply = (await self._relay.call(primary, RELAY_PATH, body, RelayedACMEReply)).answer
+        reply = (await self._relay.call(primary, mesh_routes.RELAY_ACME, body)).answer
         if not isinstance(reply, reply_type):
             raise errors.InternalError("the primary sent an unexpected reply")
         return reply

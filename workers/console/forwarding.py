@@ -16,7 +16,7 @@ from broker.common.runtime.metrics import MetricsRecorder
 from broker.common.runtime.paths import Paths
 from broker.wire import codec
 from broker.wire.authority.rollover import GetRollover
-from broker.wire.base import Ack, Body, Reply, Request
+from broker.wire.base import Ack, Reply, Request
 from broker.wire.certificates.guests import GetGuest
 from broker.wire.certificates.service_page import GetService
 from broker.wire.cluster import forwarding as wire
@@ -26,6 +26,7 @@ from broker.wire.people.login import ListPeople
 from broker.wire.people.ssh import ListSSHCertificates
 from broker.wire.processes.remote_workers import ListRemoteWorkers
 from broker.wire.reasons import Reason
+from broker.wire.routes import mesh_routes
 from workers.console.unreplicated import ChangeWatcher
 from workers.shared.httpserver.routes import BrokerRequester
 from workers.shared.peers.primary_relay import PrimaryRelay
@@ -191,13 +192,11 @@ class ForwardingClient:
             self._relay = PrimaryRelay(self._paths)
         try:
             # A failed POST may have arrived. This GET shows first whether the primary is down.
-            await self._relay.call(primary, "/v1/whoami", None, Body, CONTACT_TIMEOUT_S)
+            await self._relay.call(primary, mesh_routes.WHOAMI, None, CONTACT_TIMEOUT_S)
         except errors.MeshError as error:
             raise _PrimaryUnreachableError(error.detail) from None
         try:
-            return await self._relay.call(
-                primary, wire.FORWARD_PATH, body, wire.ForwardedReply, timeout_ms / 1000
-            )
+            return await self._relay.call(primary, mesh_routes.FORWARD, body, timeout_ms / 1000)
         except (errors.NotFoundError, errors.UnknownKindError):
             raise _NotForwardedError(
                 f"{primary.host} runs an older certmesh release; upgrade it first if that release "

@@ -1,12 +1,13 @@
 """The API route with which any node gives up names of one of its own services."""
 
 from contextlib import closing
-from urllib.parse import quote
 
 from broker.common.errors import ConflictError, NotFoundError
 from broker.common.runtime.paths import Paths
+from broker.wire.base import copy_fields
 from broker.wire.certificates import guests as wire
 from broker.wire.node import GetNode, NodeView
+from broker.wire.routes import mesh_routes
 from workers.shared.httpserver import routes
 from workers.shared.peers.primary_relay import PrimaryRelay
 
@@ -20,19 +21,16 @@ def build_release_route(paths: Paths) -> routes.Route:
         label = request.parameters["name"]
         body = request.get_typed_body(wire.ReleaseServiceBody)
         own = routes.validate_request(
-            wire.ReleaseService(
-                label, body.names, None, body.serial, body.requests_only, body.dry_run
-            )
+            copy_fields(wire.ReleaseService, body, label=label, peer=None)
         )
         node = await broker.ask(GetNode(), NodeView)
         primary = node.mesh.primary if node.mesh and node.role != "primary" else None
         if primary is None:
             return routes.make_json_response(await broker.ask(own, wire.ServiceReleased))
-        template = wire.RELEASE_DRY_RUN_PATH if body.dry_run else wire.RELEASE_PATH
-        path = template.format(name=quote(label, safe=""))
+        route = mesh_routes.RELEASE_SERVICE_DRY_RUN if body.dry_run else mesh_routes.RELEASE_SERVICE
         with closing(PrimaryRelay(paths)) as relay:
             try:
-                reply = await relay.call(primary, path, body, wire.ServiceReleased, TIMEOUT_S)
+                reply = await relay.call(primary, route, body, TIMEOUT_S, name=label)
             except NotFoundError:
                 action = "ask for a dry run" if body.dry_run else "give up a service's names"
                 raise ConflictError(

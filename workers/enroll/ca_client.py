@@ -20,7 +20,7 @@ from broker.common.host.remote_clock import RemoteTime, fetch_remote_time
 from broker.wire.hosts.enrollment import JoinAnswer, PublicMeshInfoReply
 from broker.wire.mesh_api import JoinBody
 from broker.wire.node import NodeEndpoint
-from workers.enroll.ca_verifier import PATH as BUNDLE_PATH
+from broker.wire.routes import enroll_routes
 from workers.enroll.ca_verifier import KeyHolderVerifier
 from workers.enroll.join_rules import MESH_PORT, JoinTarget
 from workers.shared.peers.session import (
@@ -69,7 +69,7 @@ class CAClient(msgspec.Struct):
         """
         answer = self._fetch_mesh_info(self.target.server_name)
         verifier = self.verifier = KeyHolderVerifier(
-            self.root, self._list_candidate_urls(BUNDLE_PATH), self.target.server_name
+            self.root, self._list_candidate_urls(enroll_routes.BUNDLE.path), self.target.server_name
         )
         if self.target.server_name is not None and not self.target.pattern:
             return answer
@@ -97,9 +97,10 @@ class CAClient(msgspec.Struct):
     def poll(self, ticket_id: str, secret: str) -> JoinAnswer:
         """Return the current status of a pending join request."""
         headers = {"Authorization": f"Bearer {secret}"}
-        urls = self._list_candidate_urls(f"/v1/join/{ticket_id}")
+        urls = self._list_candidate_urls(enroll_routes.POLL_JOIN.format_path(ticket=ticket_id))
         return self._send_request_to_verified_key_holder(
-            "the ticket", lambda session: session.get(urls, JoinAnswer, headers=headers)
+            "the ticket",
+            lambda session: session.get(urls, enroll_routes.POLL_JOIN.reply, headers=headers),
         )
 
     def get_primary_endpoint(self) -> NodeEndpoint:
@@ -115,7 +116,8 @@ class CAClient(msgspec.Struct):
     def _fetch_mesh_info(self, server_name: str | None) -> PublicMeshInfoReply:
         """Fetch `/v1/mesh` and check that it names the pinned root."""
         with PinnedSession(self.root, server_name=server_name, timeout_s=CALL_TIMEOUT_S) as session:
-            answer = session.get(self._list_candidate_urls("/v1/mesh"), PublicMeshInfoReply)
+            route = enroll_routes.MESH_INFO
+            answer = session.get(self._list_candidate_urls(route.path), route.reply)
         if (
             answer.pin != self.target.pin
             or compute_sha256_fingerprint(answer.root) != self.target.pin
@@ -127,9 +129,9 @@ class CAClient(msgspec.Struct):
 
     def _post_join_request(self, body: JoinBody) -> JoinAnswer:
         secret_name = f"the {'invite' if body.invite else 'TOTP code'}"
-        urls = self._list_candidate_urls("/v1/join")
+        urls = self._list_candidate_urls(enroll_routes.JOIN.path)
         return self._send_request_to_verified_key_holder(
-            secret_name, lambda session: session.post(urls, body, JoinAnswer)
+            secret_name, lambda session: session.post(urls, body, enroll_routes.JOIN.reply)
         )
 
     def _send_request_to_verified_key_holder(

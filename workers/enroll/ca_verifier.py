@@ -7,11 +7,11 @@ from broker.common.errors import CALockedError, MeshError, PeerUnreachableError
 from broker.wire.hosts.roster import TrustBundleContents
 from broker.wire.node import NodeEndpoint
 from broker.wire.reasons import Reason
+from broker.wire.routes import enroll_routes
 from workers.enroll import key_holders
 from workers.shared.certificates.leaf_validation import parse_certificate
 from workers.shared.peers.session import PinnedSession, build_https_urls
 
-PATH = "/v1/bundle"
 FIRST_FETCH_TIMEOUT_MS = 15_000
 OTHER_HOLDERS_TIMEOUT_MS = 2_000
 """Total time for querying the other key holders, so that an offline one causes little delay."""
@@ -112,7 +112,9 @@ class KeyHolderVerifier:
             left_ms = deadline_ms - boottime_ms()
             if holder is source or left_ms <= 0:
                 continue
-            query = f"{PATH}?after={body.bundle_sequence}&term={body.head.term}"
+            query = enroll_routes.BUNDLE.format_path(
+                after=body.bundle_sequence, term=body.head.term
+            )
             urls = build_https_urls(endpoint.addresses, endpoint.enroll_port, query)
             try:
                 raw, _ = self._fetch_trust_bundle_and_server_cert(

@@ -24,16 +24,17 @@ from broker.common.settings.sections import Settings
 from broker.wire.checksummed_json import encode_with_checksum
 from broker.wire.hostname import is_dns_name
 from broker.wire.hosts.enrollment import JoinAnswer
-from broker.wire.hosts.roster import WhoAmIAnswer
 from broker.wire.hosts.verification_words import derive_verification_words
 from broker.wire.monitoring.problems import Problem, ProblemCode, list_texts
 from broker.wire.node import Membership, NodeEndpoint
+from broker.wire.routes import mesh_routes
 from workers.enroll import join_rules
 from workers.enroll.ca_client import CAClient, find_ca_with_pinned_root, find_local_source_address
 from workers.enroll.ticket import TicketFile
 from workers.shared.certificates.leaf_validation import get_spki_der
 from workers.shared.certificates.store import CertificateStore
 from workers.shared.membership import load_membership
+from workers.shared.peers.route_calls import call_route
 from workers.shared.peers.session import (
     PeerSession,
     build_https_urls,
@@ -285,7 +286,7 @@ class JoinAttempt:
         """Call the primary with the new certificate. Return a warning, or "" on success."""
         try:
             with PeerSession(self._paths, membership, timeout_s=PROOF_TIMEOUT_S) as session:
-                session.call(membership.primary, "GET", "/v1/whoami", None, WhoAmIAnswer)
+                call_route(session, membership.primary, mesh_routes.WHOAMI, None)
         except errors.MeshError as error:
             return f"the certificate is installed, but a test connection failed: {error.detail}"
         return ""

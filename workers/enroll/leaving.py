@@ -6,13 +6,13 @@ from typing import Any
 from broker.common.errors import NoMeshError, RevokedError
 from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.paths import Paths
-from broker.wire.base import Ack
 from broker.wire.node import NodeEndpoint
+from broker.wire.routes import mesh_routes
 from workers.shared.membership import load_membership
+from workers.shared.peers.route_calls import call_route
 from workers.shared.peers.session import PeerSession, RedirectToPrimaryError
 
 CALL_TIMEOUT_S = 15.0
-LEAVE_ROUTE = "/v1/leave"
 
 
 class LeaveAttempt:
@@ -51,8 +51,8 @@ class LeaveAttempt:
 def _send_leave_request(session: PeerSession, primary: NodeEndpoint) -> None:
     """Send the leave request, following at most one redirect to the primary."""
     try:
-        session.call(primary, "POST", LEAVE_ROUTE, None, Ack)
+        call_route(session, primary, mesh_routes.LEAVE, None)
     except RedirectToPrimaryError as error:
         if error.primary is None or error.primary == primary:
             raise
-        session.call(error.primary, "POST", LEAVE_ROUTE, None, Ack)
+        call_route(session, error.primary, mesh_routes.LEAVE, None)

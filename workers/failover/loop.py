@@ -16,15 +16,17 @@ from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
 from broker.wire.base import Ack, Event
 from broker.wire.cluster import failover_probes, twins
+from broker.wire.cluster.failover_probes import KeyHolderProbeBody
 from broker.wire.events import BundleChanged, CALockStateChanged, CertificateChanged, RoleChanged
 from broker.wire.ids import Service
-from broker.wire.mesh_api import KeyHolderProbeBody
 from broker.wire.node import Membership, NodeEndpoint
+from broker.wire.routes import mesh_routes
 from workers.failover import probe_rules
 from workers.failover.mdns_thread import MDNSThread
 from workers.shared.log_dedup import LogDeduplicator
 from workers.shared.loop import InterruptibleWait, IterationResult, WorkerContext
 from workers.shared.peers.parallel_calls import ParallelPeerCaller, PeerSessionProtocol
+from workers.shared.peers.route_calls import call_route
 
 PROBE_TIMEOUT_MS_MAX = 4_000
 INTERRUPT_GRACE_MS = 200
@@ -188,10 +190,10 @@ def compute_probe_timeout_ms(tick_ms: int) -> int:
 def _send_key_holder_probe(
     target: NodeEndpoint, hello: KeyHolderProbeBody, session: PeerSessionProtocol
 ) -> failover_probes.HelloAnswer:
-    return session.call(target, "POST", "/v1/hello", hello, failover_probes.HelloAnswer)
+    return call_route(session, target, mesh_routes.PROBE_KEY_HOLDER, hello)
 
 
 def _send_twin_probe(
     target: NodeEndpoint, report: twins.TwinReport, session: PeerSessionProtocol
 ) -> twins.TwinAnswer:
-    return session.call(target, "POST", "/v1/twin", report, twins.TwinAnswer)
+    return call_route(session, target, mesh_routes.PROBE_TWIN, report)

@@ -15,9 +15,9 @@ from broker.common.errors import ErrorCode, MeshError, PeerUnreachableError
 from broker.common.settings.advertised_addresses import is_in_networks, is_private_address
 from broker.common.text import replace_unprintable
 from broker.wire.cluster import failover_probes, twins
+from broker.wire.cluster.failover_probes import KeyHolderProbeBody
 from broker.wire.cluster.mdns_name import is_service_advertising_host
 from broker.wire.hostname import HOST_LENGTH_MAX, LABEL_LENGTH_MAX
-from broker.wire.mesh_api import KeyHolderProbeBody
 from broker.wire.node import NodeEndpoint
 from broker.wire.reasons import Reason
 

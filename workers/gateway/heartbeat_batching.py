@@ -8,7 +8,9 @@ from collections.abc import Awaitable, Callable
 
 from aiohttp import web
 
-PATH = "/v1/heartbeat"
+from broker.wire.routes import mesh_routes
+
+PATH = mesh_routes.HEARTBEAT.path
 CONNECTIONS_MIN = 400
 """With fewer members, too few heartbeats arrive in one period to be worth the delay."""
 PERIOD_S = 0.2

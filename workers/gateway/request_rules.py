@@ -8,6 +8,8 @@ from broker.wire.cluster.replication import JournalPageReply
 from broker.wire.hosts.enrollment import JoinAnswer
 from broker.wire.hosts.roster import AuthenticatedPeer, TrustBundleReply
 from broker.wire.mesh_api import REPLY_JSON, JoinBody
+from broker.wire.routes import enroll_routes
+from broker.wire.routes.declaration import OCTET_STREAM
 from workers.shared.certificates.pem import encode_crl_pem
 from workers.shared.httpserver.problem import to_retry_after_seconds
 from workers.shared.httpserver.routes import HTTPRequest, HTTPResponse
@@ -15,8 +17,7 @@ from workers.shared.trust_page.headers import CRL_TYPE
 
 ACCEPTED = 202
 NOT_MODIFIED = 304
-OCTET_STREAM = "application/octet-stream"
-PEM_TYPE = "application/x-pem-file"
+PEM_TYPE = enroll_routes.CRL_PEM.media
 _VERSION_TAG = re.compile(r'(?:W/)?"([0-9]{1,15})\.([0-9]{1,15})"')
 
 
@@ -59,7 +60,7 @@ def build_join_response(answer: JoinAnswer, _request: HTTPRequest) -> HTTPRespon
     if answer.issued is not None:
         return HTTPResponse(body)
     headers = {
-        "Location": f"/v1/join/{answer.ticket_id}",
+        "Location": enroll_routes.POLL_JOIN.format_path(ticket=answer.ticket_id),
         "Retry-After": str(to_retry_after_seconds(answer.retry_after_ms)),
     }
     return HTTPResponse(body, ACCEPTED, headers=headers)

@@ -11,6 +11,7 @@ from broker.common.errors import MeshError
 from broker.common.text import TEXT_LENGTH_MAX
 from broker.wire.cluster import copy_transfer as wire
 from broker.wire.node import NodeEndpoint
+from broker.wire.routes import mesh_routes
 from workers.shared.loop import InterruptibleWait, WorkerContext
 from workers.shared.peers.parallel_calls import PeerSessionProtocol
 from workers.shared.peers.threaded_calls import GRACE_MS, ThreadedCalls
@@ -57,7 +58,7 @@ class CopyDownload:
         fetch = partial(
             self._session.fetch,
             self.source,
-            wire.PATH,
+            mesh_routes.BACKUP_COPY.path,
             position,
             timeout_s=TIMEOUT_MS / 1000,
             bytes_max=wire.CHUNK_BYTES,

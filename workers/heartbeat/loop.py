@@ -34,12 +34,14 @@ from broker.wire.hosts.roster import HeartbeatBody
 from broker.wire.ids import Service
 from broker.wire.node import Membership, NodeEndpoint
 from broker.wire.processes.timer import INTERVAL_VARIABLE
+from broker.wire.routes import mesh_routes
 from workers.heartbeat import heartbeat_rules
 from workers.heartbeat.copy_download import CopyDownload
 from workers.shared.log_dedup import LogDeduplicator
 from workers.shared.loop import InterruptibleWait, IterationResult, WorkerContext
 from workers.shared.membership import load_membership
 from workers.shared.peers.parallel_calls import ParallelPeerCaller, PeerSessionProtocol
+from workers.shared.peers.route_calls import call_route
 from workers.shared.peers.threaded_calls import NoClientCertificateError
 
 TIMEOUT_MS_MAX = 5_000
@@ -251,7 +253,7 @@ def _post_heartbeat(
     session: PeerSessionProtocol,
 ) -> roster.HeartbeatAnswer:
     """Send a heartbeat, and note in `reached` which address answered."""
-    answer = session.call(target, "POST", "/v1/heartbeat", beat, roster.HeartbeatAnswer)
+    answer = call_route(session, target, mesh_routes.HEARTBEAT, beat)
     reached[target] = session.get_last_address(target)
     return answer
 

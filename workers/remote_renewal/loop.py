@@ -29,6 +29,7 @@ from broker.wire.processes.remote_workers import (
     RemoteWorkerConnectionInfo,
 )
 from broker.wire.processes.work import LeaseWork, LeaseWorkReply
+from broker.wire.routes import mesh_routes
 from workers.remote_renewal import primary_choice
 from workers.remote_renewal.curve_key import replace_rejected_curve_key
 from workers.remote_renewal.remote_context import RemoteWorkerContext
@@ -37,6 +38,7 @@ from workers.shared.loop import IterationResult, WorkerContext, get_process_inst
 from workers.shared.membership import load_membership
 from workers.shared.peers import threaded_calls
 from workers.shared.peers.parallel_calls import PeerSessionProtocol
+from workers.shared.peers.route_calls import call_route
 from workers.shared.peers.session_factory import make_peer_session_factory
 from workers.shared.push_renewal.report import RenewalStats
 from workers.shared.push_renewal.runner import PushRenewalRunner
@@ -195,12 +197,11 @@ class RemoteRenewalLoop:
         timeout_ms = self._policy.peer_timeout.ms
         with contextlib.closing(self._open_session(self._paths, membership, "")) as session:
             call = partial(
-                session.call,
+                call_route,
+                session,
                 primary,
-                "POST",
-                "/v1/worker",
+                mesh_routes.REGISTER_WORKER_KEY,
                 RegisterRemoteWorkerKeyBody(pair.public),
-                RemoteWorkerConnectionInfo,
                 timeout_s=timeout_ms / 1000,
             )
             return threaded_calls.run_with_heartbeats(

@@ -31,17 +31,16 @@ from broker.common.errors import (
 )
 from broker.wire.hosts import renewal_proofs
 from broker.wire.hosts.enrollment import IssuedCertificateChain
-from broker.wire.hosts.renewal import RenewalAnswer
-from broker.wire.mesh_api import RenewCertificateBody, RenewExpiredBody
+from broker.wire.hosts.renewal import RenewalAnswer, RenewCertificateBody, RenewExpiredBody
 from broker.wire.node import Membership, NodeEndpoint
 from broker.wire.processes.work import RenewOwnCertificate
+from broker.wire.routes import enroll_routes
 from workers.shared.certificates import leaf_validation
 from workers.shared.certificates.versions import READ_ERRORS, LiveCertificate
 from workers.shared.loop import WorkerContext
 from workers.shared.peers import threaded_calls
 from workers.shared.peers.session import PinnedSession, RedirectToPrimaryError, build_https_urls
 
-PATH = "/v1/renew-expired"
 REJOIN_HINT = (
     "on the CA: certmesh invite create {host} --rejoin; here: certmesh join --again INVITE"
 )
@@ -184,7 +183,9 @@ class ExpiredRenewalClient(msgspec.Struct, frozen=True):
     def _post_renewal_request(
         self, endpoint: NodeEndpoint, body: RenewExpiredBody
     ) -> RenewalAnswer:
-        urls = build_https_urls(endpoint.addresses, endpoint.enroll_port, PATH)
+        urls = build_https_urls(
+            endpoint.addresses, endpoint.enroll_port, enroll_routes.RENEW_EXPIRED.path
+        )
         with PinnedSession(
             *self.roots, server_name=endpoint.server_name, timeout_s=self.call_ms / 1000
         ) as session:

@@ -8,7 +8,7 @@ the same certificate.
 import select
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import msgspec
 from cryptography import x509
@@ -20,18 +20,24 @@ from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
 from broker.common.runtime.main import has_once_flag
 from broker.common.units import DAY_S
-from broker.wire.base import Ack, Body, Reply
+from broker.wire.base import Ack, copy_fields
 from broker.wire.certificates.deployments import ServiceRenewals
 from broker.wire.certificates.guests import IssueServiceCertificate, RenewServiceBody
 from broker.wire.certificates.service_page import ServiceRenewalsView, TakeServiceRenewals
 from broker.wire.hosts.enrollment import IssuedCertificateChain
-from broker.wire.hosts.renewal import RenewalAnswer, RenewWithLease
-from broker.wire.mesh_api import RenewCertificateBody, ReportInstalledCertificateBody
+from broker.wire.hosts.renewal import (
+    RenewalAnswer,
+    RenewCertificateBody,
+    RenewWithLease,
+    ReportInstalledCertificateBody,
+)
 from broker.wire.node import Membership, NodeEndpoint
 from broker.wire.people.ssh import CertifySSHHost, SSHHostCertificate, SSHHostKeyBody
 from broker.wire.people.ssh_trust import UNCHECKED
 from broker.wire.processes import work as wire
 from broker.wire.reasons import Reason
+from broker.wire.routes import mesh_routes
+from broker.wire.routes.declaration import B, NodeRoute, R
 from workers.renewal import outcomes
 from workers.renewal.certificate_deployer import CertificateDeployer
 from workers.renewal.deployment import machine
@@ -51,13 +57,13 @@ from workers.shared.certificates.store import CertificateStore
 from workers.shared.certificates.versions import LiveCertificate
 from workers.shared.loop import WorkerContext
 from workers.shared.peers import threaded_calls
+from workers.shared.peers.route_calls import call_route
 from workers.shared.peers.session_factory import SessionFactory, make_peer_session_factory
 
 if TYPE_CHECKING:
     from workers.renewal.ssh_host import SSHHostMaintainer
     from workers.shared.peers.session import PeerSession
 
-A = TypeVar("A", bound=Reply)
 
 LEASE_MARGIN_MS = 10_000
 STOPPED_WAIT_MS = 200
@@ -199,11 +205,11 @@ class LocalRenewalRunner(msgspec.Struct):
 
     def _request_ssh_certificate(self, body: SSHHostKeyBody) -> SSHHostCertificate:
         if self.ctx.node().role == "primary":
-            request = CertifySSHHost(body.public_key, body.served_serial, proofs=body.proofs)
+            request = copy_fields(CertifySSHHost, body, peer=None)
             return self.ctx.ask(request, SSHHostCertificate)
         primary = self._get_primary_endpoint()
         try:
-            return self._post_to_peer(primary, "/v1/ssh/host", body, SSHHostCertificate)
+            return self._post_to_peer(primary, mesh_routes.CERTIFY_SSH_HOST, body)
         except NotFoundError:
             raise NotFoundError(  # the route itself is missing
                 f"the primary {primary.host} runs an older release without SSH certificates",
@@ -215,20 +221,11 @@ class LocalRenewalRunner(msgspec.Struct):
     ) -> IssuedCertificateChain:
         """Request a new certificate for one of this node's services."""
         if self.ctx.node().role == "primary":
-            request = IssueServiceCertificate(
-                label,
-                body.csr,
-                None,
-                body.dns_common_name,
-                body.unless_names_match,
-                body.names,
-                body.use,
-            )
+            request = copy_fields(IssueServiceCertificate, body, label=label, peer=None)
             return self.ctx.ask(request, RenewalAnswer).issued
         primary = self._get_primary_endpoint()
-        path = f"/v1/services/{label}/renew"
         try:
-            return self._post_to_peer(primary, path, body, RenewalAnswer).issued
+            return self._post_to_peer(primary, mesh_routes.RENEW_SERVICE, body, name=label).issued
         except NotFoundError as error:
             if error.reason == Reason.SERVICE_NOT_GRANTED:
                 raise
@@ -338,7 +335,7 @@ class LocalRenewalRunner(msgspec.Struct):
         return self._request_renewal(issuer, RenewCertificateBody(csr)).issued, issuer
 
     def _request_renewal(self, issuer: NodeEndpoint, body: RenewCertificateBody) -> RenewalAnswer:
-        return self._post_to_peer(issuer, "/v1/renew", body, RenewalAnswer)
+        return self._post_to_peer(issuer, mesh_routes.RENEW, body)
 
     def _renew_expired_certificate(
         self, item: wire.RenewOwnCertificate, csr: bytes
@@ -405,7 +402,9 @@ class LocalRenewalRunner(msgspec.Struct):
             serial=result.serial, state=result.state, detail=result.detail
         )
         try:
-            self._post_to_peer(primary or self._get_primary_endpoint(), "/v1/installed", body, Ack)
+            self._post_to_peer(
+                primary or self._get_primary_endpoint(), mesh_routes.REPORT_INSTALLED, body
+            )
         except threaded_calls.WorkerShuttingDownError:
             return
         except MeshError as error:
@@ -419,12 +418,14 @@ class LocalRenewalRunner(msgspec.Struct):
         return mesh.primary
 
     def _post_to_peer(
-        self, endpoint: NodeEndpoint, path: str, body: Body | None, kind: type[A]
-    ) -> A:
+        self, endpoint: NodeEndpoint, route: NodeRoute[B, R], body: B, **parameters: str
+    ) -> R:
         timeout_s = self.call_ms / 1000
         if self._peers is None:
             self._peers = self.open_peers(self.ctx.paths, self.membership)
-        call = partial(self._peers.call, endpoint, "POST", path, body, kind, timeout_s=timeout_s)
+        call = partial(
+            call_route, self._peers, endpoint, route, body, timeout_s=timeout_s, **parameters
+        )
         return threaded_calls.run_with_heartbeats(self.ctx, self._peers, call)
 
 

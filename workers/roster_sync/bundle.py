@@ -7,6 +7,7 @@ from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
 from broker.wire.hosts.roster import InstallTrustBundle, TrustBundleInstalled
 from broker.wire.node import NodeEndpoint, NodeView
+from broker.wire.routes import enroll_routes
 from workers.roster_sync import peer_calls, polling
 from workers.shared.loop import IterationResult, WorkerContext
 from workers.shared.peers.parallel_calls import PeerSessionProtocol
@@ -104,5 +105,5 @@ def _fetch_last_of_old_ca(source: NodeEndpoint, _session: PeerSessionProtocol) -
     from workers.shared.peers.session import fetch_without_tls_verification  # noqa: PLC0415 (costs 12 MB; see `workers.shared.peers.session_factory`)
 
     return fetch_without_tls_verification(
-        source, "/v1/handover", peer_calls.SHORT_TIMEOUT_MS / 1000
+        source, enroll_routes.HANDOVER.path, peer_calls.SHORT_TIMEOUT_MS / 1000
     )

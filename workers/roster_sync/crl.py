@@ -34,6 +34,7 @@ from broker.wire.revocation.checks import (
     GetRevokedHolders,
     RevokedHolders,
 )
+from broker.wire.routes import enroll_routes
 from workers.roster_sync import peer_calls
 from workers.roster_sync.polling import INVALID_RESPONSE, list_sync_source_nodes
 from workers.shared.certificates.crl_assembly import CRLAssembler
@@ -43,7 +44,6 @@ from workers.shared.membership import load_membership
 from workers.shared.peers.parallel_calls import PeerSessionProtocol
 
 LOG_TOPIC = "revocation list"
-CRL_URL_PATH = "/v1/crl.pem"
 PART_BYTES = 900_000
 """Maximum CRL bytes in one message to the broker."""
 CHECK_INTERVAL_MS = 60_000
@@ -325,4 +325,6 @@ def _get_trust_bundle_version(node: NodeView) -> BundleVersion:
 
 
 def _fetch_crls(source: NodeEndpoint, port: Port, session: PeerSessionProtocol) -> bytes:
-    return session.fetch(source, CRL_URL_PATH, port=port, bytes_max=wire.CRLS_BYTES_MAX)
+    return session.fetch(
+        source, enroll_routes.CRL_PEM.path, port=port, bytes_max=wire.CRLS_BYTES_MAX
+    )

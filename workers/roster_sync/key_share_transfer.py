@@ -11,9 +11,11 @@ from msgspec.structs import replace
 from broker.wire.authority import key_slots as wire
 from broker.wire.base import Ack
 from broker.wire.node import NodeEndpoint, NodeView
+from broker.wire.routes import mesh_routes
 from workers.roster_sync.peer_calls import CallInterruptedError, PeerCaller, PeerCallError
 from workers.shared.loop import IterationResult, WorkerContext
 from workers.shared.peers.parallel_calls import PeerSessionProtocol
+from workers.shared.peers.route_calls import call_route
 
 LOG_TOPIC = "unlock"
 TRANSFERS_MAX = 8
@@ -81,10 +83,10 @@ class KeyShareTransferTask:
 def _store_key_share_on_peer(
     peer: NodeEndpoint, body: wire.StoreKeyShareBody, session: PeerSessionProtocol
 ) -> Ack:
-    return session.call(peer, "POST", "/v1/unlock/keep", body, Ack)
+    return call_route(session, peer, mesh_routes.STORE_KEY_SHARE, body)
 
 
 def _fetch_key_share_from_peer(
     peer: NodeEndpoint, body: wire.KeyShareRequestBody, session: PeerSessionProtocol
 ) -> wire.KeyShareReply:
-    return session.call(peer, "POST", "/v1/unlock/ask", body, wire.KeyShareReply)
+    return call_route(session, peer, mesh_routes.FETCH_KEY_SHARE, body)

@@ -12,6 +12,7 @@ from broker.common.units import compute_backoff_ms
 from broker.wire.cluster.replication import JournalPageApplied
 from broker.wire.hosts.roster import SignedTrustBundle
 from broker.wire.node import NodeEndpoint, NodeView
+from broker.wire.routes import enroll_routes
 
 BUNDLE_BYTES_MAX = 1_048_576
 """A bundle is normally a few kilobytes. Anything above this limit is not decoded."""
@@ -71,7 +72,7 @@ def list_sync_source_nodes(node: NodeView, first: NodeEndpoint | None) -> tuple[
 
 def build_bundle_request_path(node: NodeView) -> str:
     """Return the URL path that requests a bundle newer than the installed one."""
-    return f"/v1/bundle?after={node.bundle_sequence}&term={node.bundle_term}"
+    return enroll_routes.BUNDLE.format_path(after=node.bundle_sequence, term=node.bundle_term)
 
 
 def check_trust_bundle_format(data: bytes) -> None:

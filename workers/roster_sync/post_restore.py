@@ -20,6 +20,7 @@ from broker.wire.cluster import backup
 from broker.wire.hosts.enrollment import PublicMeshInfoReply
 from broker.wire.json_files import decode_json
 from broker.wire.node import Membership, NodeEndpoint
+from broker.wire.routes import enroll_routes
 from workers.roster_sync.peer_calls import SHORT_TIMEOUT_MS
 from workers.roster_sync.polling import BUNDLE_BYTES_MAX, PEER_DATA_ERRORS, describe_sync_error
 from workers.shared.log_dedup import LogDeduplicator
@@ -27,8 +28,6 @@ from workers.shared.loop import InterruptibleWait, IterationResult, WorkerContex
 from workers.shared.membership import load_membership
 from workers.shared.peers.parallel_calls import ParallelPeerCaller, PeerSessionProtocol
 
-BUNDLE_PATH = "/v1/bundle"
-MESH_PATH = "/v1/mesh"
 POLL_INTERVAL_MS = 1_000
 INTERRUPT_GRACE_MS = 500
 """Time that hosts still get to respond after an event has interrupted a routine round."""
@@ -121,7 +120,7 @@ def _fetch_mesh_info(paths: Paths, endpoint: NodeEndpoint, _session: PeerSession
     membership = load_membership(paths)
     assert membership is not None
     session = _open_session_without_client_cert(paths, membership, checks_dates=False)
-    return session.fetch(endpoint, MESH_PATH)
+    return session.fetch(endpoint, enroll_routes.MESH_INFO.path)
 
 
 def _open_session_without_client_cert(
@@ -150,10 +149,12 @@ def _fetch_trust_bundle(
             paths, membership, server_id, checks_dates=False
         )
     if not query.member_id:
-        return session.fetch(endpoint, BUNDLE_PATH)
+        return session.fetch(endpoint, enroll_routes.BUNDLE.path)
     try:
-        return session.fetch(endpoint, BUNDLE_PATH, backup.BundleOfferBody(offer))
+        return session.fetch(
+            endpoint, enroll_routes.OFFER_BUNDLE.path, backup.BundleOfferBody(offer)
+        )
     except PeerUnreachableError:
         raise
     except MeshError:  # 0.5.0 takes no offer, but its bundle still shows that it is running
-        return session.fetch(endpoint, BUNDLE_PATH)
+        return session.fetch(endpoint, enroll_routes.BUNDLE.path)

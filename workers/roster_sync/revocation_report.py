@@ -5,9 +5,11 @@ from functools import partial
 from broker.wire.base import Ack
 from broker.wire.node import NodeEndpoint
 from broker.wire.revocation import reports as revocation_reports
+from broker.wire.routes import mesh_routes
 from workers.roster_sync.peer_calls import LONG_TIMEOUT_MS, PeerCaller, PeerCallError
 from workers.shared.loop import WorkerContext
 from workers.shared.peers.parallel_calls import PeerSessionProtocol
+from workers.shared.peers.route_calls import call_route
 
 LOG_TOPIC = "revocation report"
 
@@ -40,11 +42,10 @@ def _post_revocation_proof(
     primary: NodeEndpoint, proof: revocation_reports.RevocationProof, session: PeerSessionProtocol
 ) -> revocation_reports.RevocationsAdopted:
     timeout_s = LONG_TIMEOUT_MS / 1000
-    return session.call(
+    return call_route(
+        session,
         primary,
-        "POST",
-        "/v1/revocations",
+        mesh_routes.REPORT_REVOCATIONS,
         proof,
-        revocation_reports.RevocationsAdopted,
         timeout_s=timeout_s,
     )

@@ -14,10 +14,12 @@ from broker.common.runtime.logs import log
 from broker.wire.base import Ack
 from broker.wire.cluster import replication
 from broker.wire.node import NodeEndpoint, NodeView
+from broker.wire.routes import mesh_routes
 from workers.roster_sync import peer_calls, polling
 from workers.roster_sync.bundle import LOG_TOPIC, BundleSyncTask
 from workers.shared.loop import InterruptibleWait, IterationResult, WorkerContext
 from workers.shared.peers.parallel_calls import PeerSessionProtocol
+from workers.shared.peers.route_calls import call_route
 
 
 class StandbySyncTasks:
@@ -197,19 +199,17 @@ def _fetch_journal_page(
     timeout_s: float,
     session: PeerSessionProtocol,
 ) -> bytes:
-    return session.fetch(source, "/v1/replica/events", body, timeout_s=timeout_s)
+    return session.fetch(source, mesh_routes.READ_JOURNAL.path, body, timeout_s=timeout_s)
 
 
 def _fetch_ca_key(
     source: NodeEndpoint, body: replication.FetchCAKeyBody, session: PeerSessionProtocol
 ) -> replication.EncryptedCAKeyPackage:
-    return session.call(
-        source, "POST", "/v1/standby/accept", body, replication.EncryptedCAKeyPackage
-    )
+    return call_route(session, source, mesh_routes.FETCH_CA_KEY, body)
 
 
 def _report_standby_ready(source: NodeEndpoint, session: PeerSessionProtocol) -> Ack:
-    return session.call(source, "POST", "/v1/standby/ready", None, Ack)
+    return call_route(session, source, mesh_routes.STANDBY_READY, None)
 
 
 def _post_unreplicated_entries(
@@ -217,11 +217,10 @@ def _post_unreplicated_entries(
     body: replication.MergeUnreplicatedEntriesBody,
     session: PeerSessionProtocol,
 ) -> replication.MergeUnreplicatedEntriesReply:
-    return session.call(
+    return call_route(
+        session,
         source,
-        "POST",
-        "/v1/replica/adopt",
+        mesh_routes.MERGE_ENTRIES,
         body,
-        replication.MergeUnreplicatedEntriesReply,
         timeout_s=peer_calls.LONG_TIMEOUT_MS / 1000,
     )

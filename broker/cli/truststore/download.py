@@ -22,10 +22,14 @@ from broker.common.display.formatting import group_digits
 from broker.common.errors import FileRejectedError, PinMismatchError, UnavailableError
 from broker.common.host.trust_page import DEFAULT_TRUST_PAGE_PORT
 from broker.common.text import remove_whitespace
+from broker.wire.routes import public_paths
 
 DOWNLOAD_BYTES_MAX = 65_536
 _PAGE_PATHS = ("/root.crt", "/next/root.crt", "/previous/root.crt")
-_PATHS: dict[str, tuple[str, ...]] = {"http": _PAGE_PATHS, "https": ("/v1/ca.pem", *_PAGE_PATHS)}
+_PATHS: dict[str, tuple[str, ...]] = {
+    "http": _PAGE_PATHS,
+    "https": (public_paths.ROOT_PEM, *_PAGE_PATHS),
+}
 """Where to look if the URL names no file: on the enrollment port, or on a trust page."""
 
 

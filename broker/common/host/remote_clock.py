@@ -11,6 +11,7 @@ from email.utils import parsedate_to_datetime
 from typing import NamedTuple
 
 from broker.common.units import UnixSeconds
+from broker.wire.routes import public_paths
 
 NO_CHECK_TIME = 0x200000
 """`X509_V_FLAG_NO_CHECK_TIME`. Source: OpenSSL, include/openssl/x509_vfy.h."""
@@ -50,7 +51,7 @@ def fetch_remote_time(
         certificate = tls_socket.getpeercert() or {}
         connection = http.client.HTTPConnection(address)
         connection.sock = tls_socket
-        connection.request("HEAD", "/v1/mesh")
+        connection.request("HEAD", public_paths.MESH_INFO)
         date_header = connection.getresponse().headers["Date"]
     not_after = ssl.cert_time_to_seconds(str(certificate["notAfter"]))
     now = parsedate_to_datetime(date_header).timestamp()

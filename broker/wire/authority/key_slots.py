@@ -138,12 +138,10 @@ class StoreKeyShareBody(RedactedRepr, Body, frozen=True):
     half: KeyShare
 
 
-class StoreKeyShare(RedactedRepr, Request, frozen=True, tag="keep-half"):
+class StoreKeyShare(StoreKeyShareBody, Request, frozen=True, kw_only=True, tag="keep-half"):
     """Store a key share for a CA key holder, which will need it to unlock its CA key."""
 
     peer: AuthenticatedPeer
-    slot_id: Text
-    half: KeyShare
 
 
 @with_schema_name("GiveHalfBody")
@@ -153,14 +151,13 @@ class KeyShareRequestBody(Body, frozen=True):
     slot_id: Text
 
 
-class FetchKeyShare(Request, frozen=True, tag="give-half"):
+class FetchKeyShare(KeyShareRequestBody, Request, frozen=True, kw_only=True, tag="give-half"):
     """Return a stored key share to the CA key holder that deposited it.
 
     The request is audited and rate-limited, and is denied once that node is revoked.
     """
 
     peer: AuthenticatedPeer
-    slot_id: Text
 
 
 @with_schema_name("HalfAnswer")

@@ -281,11 +281,10 @@ class ACMERelayBody(Body, frozen=True):
     question: ACMERequest
 
 
-class HandleRelayedACMERequest(Request, frozen=True, tag="relay-acme"):
+class HandleRelayedACMERequest(ACMERelayBody, Request, frozen=True, kw_only=True, tag="relay-acme"):
     """Handle an ACME request that a standby's ACME server relayed to this node."""
 
     peer: AuthenticatedPeer
-    question: ACMERequest
 
 
 @with_schema_name("ACMERelayed")

@@ -334,22 +334,6 @@ class AuthorizeServiceCertificate(APIRequest[GuestView], frozen=True, tag="grant
     follow_policy: bool = False
 
 
-class ReleaseService(Request, frozen=True, tag="release-service"):
-    """End a member's own grant, or remove `names` from it. Without `peer`, it is this node's."""
-
-    label: Host
-    names: tuple[Text, ...] = ()
-    peer: AuthenticatedPeer | None = None
-    serial: Hex = ""
-    requests_only: bool = False
-    dry_run: bool = False
-
-
-RELEASE_PATH = "/v1/services/{name}/release"
-RELEASE_DRY_RUN_PATH = f"{RELEASE_PATH}/dry-run"
-"""A dry run has its own route on the mesh port, because 0.5.0 would ignore the field."""
-
-
 class ReleaseServiceBody(Body, frozen=True):
     """The names to give up, or none to end the grant. Certificates with those names are revoked.
 
@@ -361,6 +345,17 @@ class ReleaseServiceBody(Body, frozen=True):
     serial: Hex = ""
     requests_only: bool = False
     dry_run: bool = False
+
+
+class ReleaseService(ReleaseServiceBody, Request, frozen=True, kw_only=True, tag="release-service"):
+    """End a member's own grant, or remove `names` from it. Without `peer`, it is this node's."""
+
+    label: Host
+    peer: AuthenticatedPeer | None = None
+
+
+RELEASE_PATH = "/v1/services/{name}/release"
+"""The same on the admin API and on the mesh port."""
 
 
 class ServiceReleased(Reply, frozen=True, tag="service-released"):
@@ -376,18 +371,6 @@ class ServiceReleased(Reply, frozen=True, tag="service-released"):
 def get_service_name(label: str) -> str:
     """Return what its host calls a service. The label is `SERVICE@HOST` if `SERVICE` was taken."""
     return label.partition("@")[0]
-
-
-class IssueServiceCertificate(Request, frozen=True, tag="certify-service"):
-    """Issue or renew a member's service certificate. Without `peer`, the member is this node."""
-
-    label: Host
-    csr: DER
-    peer: AuthenticatedPeer | None = None
-    dns_common_name: bool = False
-    unless_names_match: Hex = ""
-    names: tuple[Text, ...] = ()
-    use: GuestUse | None = None
 
 
 class RenewServiceBody(Body, frozen=True):
@@ -407,3 +390,12 @@ class RenewServiceBody(Body, frozen=True):
     unless_names_match: Hex = ""
     names: tuple[Text, ...] = ()
     use: GuestUse | None = None
+
+
+class IssueServiceCertificate(
+    RenewServiceBody, Request, frozen=True, kw_only=True, tag="certify-service"
+):
+    """Issue or renew a member's service certificate. Without `peer`, the member is this node."""
+
+    label: Host
+    peer: AuthenticatedPeer | None = None

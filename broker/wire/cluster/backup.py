@@ -247,8 +247,7 @@ class BundleOfferBody(Body, frozen=True):
     bundle: OfferedBundle
 
 
-class OfferTrustBundle(Request, frozen=True, tag="offer-bundle"):
+class OfferTrustBundle(BundleOfferBody, Request, frozen=True, kw_only=True, tag="offer-bundle"):
     """Exchange bundles between a restored CA and the machine that it replaced."""
 
-    bundle: OfferedBundle
     source: Text

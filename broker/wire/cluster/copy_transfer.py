@@ -13,7 +13,6 @@ from broker.wire.cluster.backup_copies import CopyOffer
 from broker.wire.hosts.roster import AuthenticatedPeer
 from broker.wire.ids import Count, Hex, Host, Text
 
-PATH = "/v1/backup-copy"
 CHUNK_BYTES = 262_144
 
 ChunkData = Annotated[bytes, Meta(max_length=CHUNK_BYTES)]

@@ -67,15 +67,21 @@ class DiscoveredMDNSService(Body, frozen=True):
     named: Text = ""
 
 
-class KeyHolderProbe(Request, frozen=True, tag="hello"):
+@with_schema_name("HelloBody")
+class KeyHolderProbeBody(Body, frozen=True):
+    """Body of POST /v1/hello, the liveness probe that CA key holders send to each other."""
+
+    claim: KeyHolderRoleReport
+    gossip: SignedStatementGossip = SignedStatementGossip()
+
+
+class KeyHolderProbe(KeyHolderProbeBody, Request, frozen=True, kw_only=True, tag="hello"):
     """A liveness probe from another CA key holder over mutual TLS.
 
     It carries the sender's report of its own role and journal position.
     """
 
     peer: AuthenticatedPeer
-    claim: KeyHolderRoleReport
-    gossip: SignedStatementGossip = SignedStatementGossip()
 
 
 class SlotSummary(Body, frozen=True):

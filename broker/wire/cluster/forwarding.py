@@ -13,7 +13,6 @@ from broker.wire.base import Body, RedactedRepr, Reply, Request
 from broker.wire.hosts.roster import AuthenticatedPeer
 from broker.wire.node import NodeEndpoint
 
-FORWARD_PATH = "/v1/admin/forward"
 ENVELOPE_BYTES_MAX = 96_000
 
 Envelope = Annotated[bytes, Meta(max_length=ENVELOPE_BYTES_MAX)]

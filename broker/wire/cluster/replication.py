@@ -83,7 +83,7 @@ class JournalLongPollBody(Body, frozen=True):
     wait_ms: Annotated[int, Meta(ge=0, le=60_000)] = 0
 
 
-class ReadJournal(Request, frozen=True, tag="read-journal"):
+class ReadJournal(JournalLongPollBody, Request, frozen=True, kw_only=True, tag="read-journal"):
     """A standby's request for new journal entries.
 
     `locator` holds positions in the standby's own journal, and so acknowledges the entries that it
@@ -91,8 +91,6 @@ class ReadJournal(Request, frozen=True, tag="read-journal"):
     """
 
     peer: AuthenticatedPeer
-    locator: Locator
-    wait_ms: Annotated[int, Meta(ge=0, le=60_000)] = 0
 
 
 @with_schema_name("JournalAnswer")
@@ -182,15 +180,15 @@ class MergeUnreplicatedEntriesBody(Body, frozen=True):
     proof: MachineKeyProof = b""
 
 
-class MergeUnreplicatedEntries(Request, frozen=True, tag="adopt-rows"):
+class MergeUnreplicatedEntries(
+    MergeUnreplicatedEntriesBody, Request, frozen=True, kw_only=True, tag="adopt-rows"
+):
     """Merge the journal entries that a former primary wrote during a split brain.
 
     That node, now a standby, sends this request to the current primary.
     """
 
     peer: AuthenticatedPeer
-    page: PageBytes
-    proof: MachineKeyProof = b""
 
 
 @with_schema_name("AdoptAnswer")
@@ -225,14 +223,10 @@ class FetchCAKeyBody(Body, frozen=True):
     holder_key: Hex = ""
 
 
-class FetchCAKey(Request, frozen=True, tag="accept-key"):
+class FetchCAKey(FetchCAKeyBody, Request, frozen=True, kw_only=True, tag="accept-key"):
     """A nominated node requests the issuing key, or a standby requests the next CA's key."""
 
     peer: AuthenticatedPeer
-    public_key: Annotated[bytes, Meta(min_length=32, max_length=32)]
-    pin: Hex = ""
-    proof: MachineKeyProof = b""
-    holder_key: Hex = ""
 
 
 @with_schema_name("KeyPackage")

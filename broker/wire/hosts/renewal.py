@@ -5,7 +5,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from broker.wire.api import APIRequest, endpoint
-from broker.wire.base import Ack, Reply, Request, with_schema_name
+from broker.wire.base import Ack, Body, Reply, Request, with_schema_name
 from broker.wire.certificates.deployments import DeploymentReports
 from broker.wire.cluster.signed_statements import CSROwnershipProof, SignedRenewalAuthorization
 from broker.wire.hosts.enrollment import IssuedCertificateChain
@@ -25,11 +25,19 @@ class RenewWithLease(Request, frozen=True, tag="renew-with-lease"):
     proof: CSROwnershipProof | None = None
 
 
-class RenewCallerCertificate(Request, frozen=True, tag="renew-as-peer"):
+@with_schema_name("RenewBody")
+class RenewCertificateBody(Body, frozen=True):
+    """Body of POST /v1/renew."""
+
+    csr: DER
+
+
+class RenewCallerCertificate(
+    RenewCertificateBody, Request, frozen=True, kw_only=True, tag="renew-as-peer"
+):
     """Renew a member's certificate at the member's own request, over the mutual TLS port."""
 
     peer: AuthenticatedPeer
-    csr: DER
 
 
 class RenewalAnswer(Reply, frozen=True, tag="renewal-answer"):
@@ -38,11 +46,22 @@ class RenewalAnswer(Reply, frozen=True, tag="renewal-answer"):
     issued: IssuedCertificateChain
 
 
-class IssueCRLTestCertificates(Request, frozen=True, tag="sign-listed"):
+@with_schema_name("ListedBody")
+class CRLTestCertificatesBody(Body, frozen=True):
+    """Body of POST /v1/listed: a CSR for revoked test certificates.
+
+    A member presents those certificates to its own services to find out which CRL they have loaded.
+    """
+
+    csr: DER
+
+
+class IssueCRLTestCertificates(
+    CRLTestCertificatesBody, Request, frozen=True, kw_only=True, tag="sign-listed"
+):
     """Issue revoked certificates, so a member can test which CRL its services have loaded."""
 
     peer: AuthenticatedPeer
-    csr: DER
 
 
 CRL_REISSUE_BITS = 8
@@ -62,16 +81,24 @@ class CRLTestCertificatesReply(Reply, frozen=True, tag="listed-answer"):
     issuing: DER
 
 
-class ReportInstalledCertificate(Request, frozen=True, tag="report-installed"):
+@with_schema_name("InstalledBody")
+class ReportInstalledCertificateBody(Body, frozen=True):
+    """Body of POST /v1/installed."""
+
+    serial: Hex
+    state: ServedState
+    detail: Text = ""
+
+
+class ReportInstalledCertificate(
+    ReportInstalledCertificateBody, Request, frozen=True, kw_only=True, tag="report-installed"
+):
     """A host reports which certificate it serves after an installation.
 
     `peer` is set if the report came over the mesh port. Otherwise it is from the local renewal
     worker, about this node. The serial must have been issued to that host.
     """
 
-    serial: Hex
-    state: ServedState
-    detail: Text
     peer: AuthenticatedPeer | None = None
 
 
@@ -98,7 +125,15 @@ class ReportOwnCertificate(Request, frozen=True, tag="note-own-certificate"):
     deployments: DeploymentReports | None = ()
 
 
-class StartRekey(Request, frozen=True, tag="start-rekey"):
+@with_schema_name("RekeyBody")
+class RekeyCSRRequestBody(Body, frozen=True):
+    """Body of POST /v1/renewal/csr. `term` is the calling primary's term."""
+
+    term: Term
+    mandate: SignedRenewalAuthorization | None = None
+
+
+class StartRekey(RekeyCSRRequestBody, Request, frozen=True, kw_only=True, tag="start-rekey"):
     """Ask this member to generate a new key and CSR, for a CA-initiated renewal.
 
     The request comes from a CA key holder through the gateway. The `RekeyCSRReply` is sent once the
@@ -107,8 +142,6 @@ class StartRekey(Request, frozen=True, tag="start-rekey"):
     """
 
     peer: AuthenticatedPeer
-    term: Term
-    mandate: SignedRenewalAuthorization | None = None
 
 
 @with_schema_name("RekeyAnswer")
@@ -122,14 +155,10 @@ class RekeyCSRReply(Reply, frozen=True, tag="rekey-answer"):
     proof: CSROwnershipProof | None = None
 
 
-class StartCertificateInstall(Request, frozen=True, tag="start-install"):
-    """Install the certificate that the CA issued for this member's newly generated key.
+@with_schema_name("InstallBody")
+class InstallCertificateBody(Body, frozen=True):
+    """Body of POST /v1/renewal/install."""
 
-    The `CertificateInstallReply` is sent after installation, hooks and probes, which may take as
-    long as the hooks' timeouts.
-    """
-
-    peer: AuthenticatedPeer
     leaf: DER
     issuing: DER
     term: Term
@@ -137,7 +166,29 @@ class StartCertificateInstall(Request, frozen=True, tag="start-install"):
     cross: DER = b""
 
 
-class RenewExpiredCertificate(Request, frozen=True, tag="renew-expired"):
+class StartCertificateInstall(
+    InstallCertificateBody, Request, frozen=True, kw_only=True, tag="start-install"
+):
+    """Install the certificate that the CA issued for this member's newly generated key.
+
+    The `CertificateInstallReply` is sent after installation, hooks and probes, which may take as
+    long as the hooks' timeouts.
+    """
+
+    peer: AuthenticatedPeer
+
+
+class RenewExpiredBody(Body, frozen=True):
+    """Body of POST /v1/renew-expired: a request to renew an already expired certificate."""
+
+    leaf: DER
+    csr: DER
+    signature: Annotated[bytes, Meta(max_length=128)]
+
+
+class RenewExpiredCertificate(
+    RenewExpiredBody, Request, frozen=True, kw_only=True, tag="renew-expired"
+):
     """Renew an expired certificate on the enrollment port, within `expired_grace`.
 
     This also applies to a certificate that is not yet valid. `signature` is made with the old key
@@ -145,9 +196,6 @@ class RenewExpiredCertificate(Request, frozen=True, tag="renew-expired"):
     is a `RenewalAnswer`.
     """
 
-    leaf: DER
-    csr: DER
-    signature: Annotated[bytes, Meta(max_length=128)]
     source: Text
 
 

@@ -12,7 +12,7 @@ from broker.wire.certificates.deployments import DeploymentExchange, ServiceRene
 from broker.wire.cluster import signed_statements
 from broker.wire.cluster.backup_copies import CopyOffer, CopyReport
 from broker.wire.hosts.replacement import ReplacementStep
-from broker.wire.monitoring.reporters import ReporterStatus, TargetOffer
+from broker.wire.monitoring.reporters import AlertTargetLoan, ReporterStatus
 from broker.wire.node import UNREACHABLE_KEY_HOLDERS_MAX, MemberListEntry, NodeEndpoint
 from broker.wire.people.ssh_trust import SSHAnchors, SSHHostReport
 from broker.wire.processes.timer import INTERVAL_S_MAX
@@ -426,7 +426,7 @@ class HeartbeatAnswer(Reply, frozen=True, tag="heartbeat-answer"):
     wants_bundle: bool = False
     deployments: DeploymentExchange | None = None
     copy_offer: CopyOffer | None = None
-    target_offer: TargetOffer | None = None
+    target_offer: AlertTargetLoan | None = None
     renew_services: ServiceRenewals = ()
     release: Release = ""
 

@@ -5,7 +5,7 @@ from typing import Annotated, Literal
 from msgspec import Meta, field
 
 from broker.wire.api import APIRequest, endpoint
-from broker.wire.base import Body, RedactedRepr, Reply
+from broker.wire.base import Body, RedactedRepr, Reply, with_schema_name
 from broker.wire.ids import Count, Hex, Host, Text
 from broker.wire.journal.records.settings import ReportersMode, SettingValue, TargetKinds
 
@@ -40,7 +40,8 @@ class LentTargets(RedactedRepr, Body, frozen=True):
     keepers: tuple[Host, ...] = ()
 
 
-class TargetOffer(RedactedRepr, Body, frozen=True):
+@with_schema_name("TargetOffer")
+class AlertTargetLoan(RedactedRepr, Body, frozen=True):
     """The primary's instruction to hold these targets. They are omitted if the member has them."""
 
     digest: Hex

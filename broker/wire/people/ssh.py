@@ -66,7 +66,7 @@ class SSHHostKeyBody(Body, frozen=True):
     proofs: ssh_trust.SSHHostKeyProofs = ()
 
 
-class CertifySSHHost(Request, frozen=True, tag="certify-ssh-host"):
+class CertifySSHHost(SSHHostKeyBody, Request, frozen=True, kw_only=True, tag="certify-ssh-host"):
     """Get the certificate for a member's host key. The CA issues a new one only if one is due.
 
     A member without an SSH server sends no key, which only has the CA publish its SSH keys.
@@ -74,10 +74,7 @@ class CertifySSHHost(Request, frozen=True, tag="certify-ssh-host"):
     `proofs` cover all of sshd's host keys. Only a proven key is revoked along with the member.
     """
 
-    public_key: ssh_trust.OpenSSHLine
-    served_serial: ids.Hex = ""
     peer: AuthenticatedPeer | None = None
-    proofs: ssh_trust.SSHHostKeyProofs = ()
 
 
 class SSHHostCertificate(Reply, frozen=True, tag="ssh-host-certificate"):

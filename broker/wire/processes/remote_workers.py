@@ -91,11 +91,12 @@ class RemoteWorkersView(Reply, frozen=True, tag="remote-workers-view"):
     listen: Text = ""
 
 
-class RegisterRemoteWorkerKey(Request, frozen=True, tag="bind-worker"):
+class RegisterRemoteWorkerKey(
+    RegisterRemoteWorkerKeyBody, Request, frozen=True, kw_only=True, tag="bind-worker"
+):
     """Register the CURVE key of a member's renewal workers, over mutual TLS."""
 
     peer: AuthenticatedPeer
-    public_key: CurveKey
 
 
 @with_schema_name("WorkerDoor")

@@ -8,6 +8,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from broker.wire import mesh_api, node
+from broker.wire.cluster.failover_probes import KeyHolderProbeBody
 from broker.wire.codec import (
     VERSION_FRAME,
     WIRE_VERSION,
@@ -21,6 +22,11 @@ from broker.wire.codec import (
     encode_untagged_struct,
 )
 from broker.wire.hosts import roster
+from broker.wire.hosts.renewal import (
+    InstallCertificateBody,
+    RenewCertificateBody,
+    ReportInstalledCertificateBody,
+)
 from broker.wire.messages import AnyEvent, AnyReply, AnyRequest, ReplyEnvelope, RequestEnvelope
 from contrib.generate.golden import (
     BODIES,
@@ -45,11 +51,11 @@ if TYPE_CHECKING:
 QUICK = settings(max_examples=6, deadline=None, suppress_health_check=list(HealthCheck))
 JSON_BODIES = (
     mesh_api.JoinBody,
-    mesh_api.RenewCertificateBody,
-    mesh_api.ReportInstalledCertificateBody,
+    RenewCertificateBody,
+    ReportInstalledCertificateBody,
     roster.HeartbeatBody,
-    mesh_api.InstallCertificateBody,
-    mesh_api.KeyHolderProbeBody,
+    InstallCertificateBody,
+    KeyHolderProbeBody,
     mesh_api.ProblemDocument,
     node.Membership,
 )

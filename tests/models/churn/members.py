@@ -151,11 +151,13 @@ class SimulatedMembers:
 
     def _request_own_renewal(self, host: str, issued: IssuedCertificateChain) -> None:
         primary = self.mesh.primary()
-        request = RenewCallerCertificate(peer_from_certificate(issued, host), make_csr(host))
+        request = RenewCallerCertificate(
+            peer=peer_from_certificate(issued, host), csr=make_csr(host)
+        )
         renewed = primary.ask(Service.GATEWAY, request, RenewalAnswer).issued
         self.live[host] = renewed
         report = ReportInstalledCertificate(
-            renewed.serial, "served", "", peer_from_certificate(renewed, host)
+            renewed.serial, "served", "", peer=peer_from_certificate(renewed, host)
         )
         primary.ask(Service.GATEWAY, report, Ack)
 

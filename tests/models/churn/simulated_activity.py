@@ -179,7 +179,7 @@ class SimulatedActivity:
         mesh = self.members.mesh
         target, primary = mesh["cedar"], mesh.primary()
         gateway = target.broker.register_worker(Service.GATEWAY)
-        request = StartRekey(primary.peer, primary.broker.subsystems.node.term)
+        request = StartRekey(peer=primary.peer, term=primary.broker.subsystems.node.term)
         target.broker.dispatch_request_batch([(gateway, request, secrets.token_bytes(16))])
         self.turn += 1
         if self.turn % 2:

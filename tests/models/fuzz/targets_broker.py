@@ -115,7 +115,7 @@ def _build_seed_inputs() -> tuple[bytes, ...]:
     peer = get_shared_broker()[2]
     known: tuple[Request, ...] = (
         WhoAmI(peer),
-        RenewCallerCertificate(peer, make_csr(HOST)),
+        RenewCallerCertificate(peer=peer, csr=make_csr(HOST)),
         make_join_request("birch", make_csr("birch"), invite_secret="y" * 22),
         make_join_request("birch", make_csr("birch"), totp_code="123456"),
         msgspec.structs.replace(make_sample_message(RecordHeartbeat), peer=peer),

@@ -4,12 +4,12 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
 from broker.common.clock import wall_clock_s
 from broker.common.errors import MeshError, PeerUnreachableError
 from broker.server.subsystems import _replace_settings
-from broker.wire.base import Ack, Request
+from broker.wire.base import Ack, Request, copy_fields
 from broker.wire.cluster import failover_probes as probes
 from broker.wire.hosts import roster
 from broker.wire.ids import Service
@@ -73,7 +73,9 @@ class AddressedMesh(InProcessMesh):
         answers: dict[NodeEndpoint, probes.HelloAnswer | Exception] = {}
         for target in probe_rules.list_endpoints_to_probe(plan, hints):
             assert plan.claim is not None
-            hello = probes.KeyHolderProbe(self._get_peer(node), plan.claim, plan.gossip)
+            hello = probes.KeyHolderProbe(
+                peer=self._get_peer(node), claim=plan.claim, gossip=plan.gossip
+            )
             try:
                 answers[target] = self._send_request_to_peer(
                     node, target, hello, probes.HelloAnswer
@@ -91,8 +93,8 @@ class AddressedMesh(InProcessMesh):
 
     def send_heartbeats(self, node: InProcessNode) -> None:
         plan = node.ask(Service.HEARTBEAT, roster.GetHeartbeatPlan(), roster.HeartbeatPlan)
-        body = asdict(build_heartbeat(plan, wall_clock_s()))
-        beat = roster.RecordHeartbeat(peer=self._get_peer(node), **body)
+        body = build_heartbeat(plan, wall_clock_s())
+        beat = copy_fields(roster.RecordHeartbeat, body, peer=self._get_peer(node))
         for target in (*plan.targets, *plan.elsewhere):
             with suppress(MeshError):
                 answer = self._send_request_to_peer(node, target, beat, roster.HeartbeatAnswer)

@@ -65,4 +65,4 @@ class CopiedMesh(RebuiltMesh):
         if server.down:
             raise PeerUnreachableError("no route")
         probe = TwinProbe(self._get_peer(node), report)
-        return server.ask(Service.GATEWAY, probe, TwinAnswer).report
+        return server.receive(probe, TwinAnswer).report

@@ -21,5 +21,5 @@ def request_crl_test_certificates(
 
     The CSR names the host `of`, which defaults to `host`.
     """
-    request = IssueCRLTestCertificates(mesh[host].peer, make_csr(of or host))
-    return mesh[at].ask(Service.GATEWAY, request, CRLTestCertificatesReply)
+    request = IssueCRLTestCertificates(peer=mesh[host].peer, csr=make_csr(of or host))
+    return mesh[at].receive(request, CRLTestCertificatesReply)

@@ -23,8 +23,8 @@ def issue(mesh: InProcessMesh, host: str = "nas", label: str = "wiki") -> Deploy
     grant = AuthorizeServiceCertificate(label, (f"{label}.home.arpa",), None, host, "ann")
     primary = mesh.primary()
     primary.ask(Service.CONSOLE, replace(grant, lifetime_s=10 * HOUR_S), GuestView)
-    request = IssueServiceCertificate(label, make_csr(label), mesh[host].peer)
-    issued = primary.ask(Service.GATEWAY, request, RenewalAnswer).issued
+    request = IssueServiceCertificate(label=label, csr=make_csr(label), peer=mesh[host].peer)
+    issued = primary.receive(request, RenewalAnswer).issued
     return DeploymentReport(label, "served", serial=issued.serial, not_after=issued.not_after)
 
 

@@ -52,7 +52,7 @@ def get_role_report(mesh: InProcessMesh, host: str) -> KeyHolderRoleReport:
 def next_journal_page_for_standby(mesh: InProcessMesh) -> bytes:
     """Return the next journal page that standby `birch` would fetch from primary `atlas`."""
     plan = mesh["birch"].ask(Service.ROSTER_SYNC, GetRosterSyncPlan(), RosterSyncPlan)
-    read = ReadJournal(mesh["birch"].peer, plan.locator)
+    read = ReadJournal(peer=mesh["birch"].peer, locator=plan.locator)
     return mesh["atlas"].ask(Service.GATEWAY, read, JournalPageReply).page
 
 

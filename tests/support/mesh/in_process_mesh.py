@@ -101,7 +101,7 @@ from broker.wire.revocation.reports import (
     RevocationsAdopted,
 )
 from tests.support.ledger.schema_copy import copying_schema
-from tests.support.mesh import fake_interfaces
+from tests.support.mesh import fake_interfaces, gateway
 from tests.support.mesh.in_process_broker import (
     InProcessBroker,
     get_issued_certificate,
@@ -188,6 +188,10 @@ class InProcessNode:
     def ask(self, service: Service, request: Request, kind: type[R]) -> R:
         """Send a request to this node's broker and return the reply."""
         return self.broker.ask(service, request, kind)
+
+    def receive(self, request: Request, kind: type[R]) -> R:
+        """Deliver another node's request as JSON, through the code of this node's gateway."""
+        return gateway.deliver(request, lambda built: self.ask(Service.GATEWAY, built, kind))
 
     @property
     def role(self) -> str:
@@ -306,7 +310,7 @@ class InProcessMesh:
             addresses=(f"127.0.0.{number}",),
             source=f"127.0.0.{number}",
         )
-        answer = primary.ask(Service.GATEWAY, request, JoinAnswer)
+        answer = primary.receive(request, JoinAnswer)
         return self._create_joined_node(host, number, answer)
 
     def nominate_standby(self, host: str) -> None:
@@ -379,7 +383,7 @@ class InProcessMesh:
             return
         results = []
         for target in plan.targets:
-            request = KeyHolderProbe(node.peer, plan.claim, plan.gossip)
+            request = KeyHolderProbe(peer=node.peer, claim=plan.claim, gossip=plan.gossip)
             try:
                 answer = self._send_request_to_peer(node, target, request, HelloAnswer)
             except MeshError as error:
@@ -475,7 +479,7 @@ class InProcessMesh:
             bundle = b""
             if source.host != node.host and self.can_reach(node.host, source.host):
                 # The enrollment port does not use client certificates.
-                reply = self[source.host].ask(Service.GATEWAY, GetTrustBundle(), TrustBundleReply)
+                reply = self[source.host].receive(GetTrustBundle(), TrustBundleReply)
                 bundle = reply.bundle
             with suppress(BundleRejectedError, NotPrimaryError):
                 submit = SubmitBundleFetchedAfterRestore(source.host, bundle)
@@ -488,7 +492,7 @@ class InProcessMesh:
             info = None
             with suppress(MeshError):
                 server = self._connect_anonymously(node, endpoint)
-                info = server.ask(Service.GATEWAY, GetPublicMeshInfo(), PublicMeshInfoReply)
+                info = server.receive(GetPublicMeshInfo(), PublicMeshInfoReply)
             node.ask(Service.ROSTER_SYNC, ReportInquiryAnswer(endpoint, info), Ack)
 
     # Simulated network
@@ -506,7 +510,7 @@ class InProcessMesh:
     ) -> R:
         if not self.can_reach(node.host, target.host):
             raise PeerUnreachableError("no route")
-        return self[target.host].ask(Service.GATEWAY, request, kind)
+        return self[target.host].receive(request, kind)
 
     def _run_sync_task(
         self, node: InProcessNode, plan: RosterSyncPlan, source: NodeEndpoint
@@ -514,7 +518,7 @@ class InProcessMesh:
         match plan.errand:
             case "follow":
                 self._fetch_trust_bundle(node, source)
-                read = ReadJournal(node.peer, plan.locator, 0)
+                read = ReadJournal(peer=node.peer, locator=plan.locator, wait_ms=0)
                 page = self._send_request_to_peer(node, source, read, JournalPageReply).page
                 install = InstallJournalPage(source.host, page, plan.locator[0].hash)
                 done = node.ask(Service.ROSTER_SYNC, install, JournalPageApplied)
@@ -523,7 +527,13 @@ class InProcessMesh:
                 return True
             case "accept":
                 own = ("", b"") if node.host in self.outdated else (plan.holder_key, plan.proof)
-                accept = FetchCAKey(node.peer, plan.public_key, plan.pin, own[1], own[0])
+                accept = FetchCAKey(
+                    peer=node.peer,
+                    public_key=plan.public_key,
+                    pin=plan.pin,
+                    proof=own[1],
+                    holder_key=own[0],
+                )
                 package = self._send_request_to_peer(node, source, accept, EncryptedCAKeyPackage)
                 node.ask(Service.ROSTER_SYNC, InstallCAKey(source.host, package), Ack)
                 if plan.pin:
@@ -533,7 +543,9 @@ class InProcessMesh:
                 node.tick()
                 return True
             case "return":
-                adopt = MergeUnreplicatedEntries(node.peer, plan.orphans, plan.proof)
+                adopt = MergeUnreplicatedEntries(
+                    peer=node.peer, page=plan.orphans, proof=plan.proof
+                )
                 self._send_request_to_peer(node, source, adopt, MergeUnreplicatedEntriesReply)
                 node.ask(Service.ROSTER_SYNC, MarkEntriesMerged(plan.orphans), Ack)
                 return True

@@ -139,10 +139,12 @@ def _transfer_key_share(
             raise PeerUnreachableError("no route")
         gateway = mesh[peer.host]
         if plan.errand == "give":
-            gateway.ask(Service.GATEWAY, StoreKeyShare(node.peer, plan.slot_id, plan.half), Ack)
+            gateway.receive(
+                StoreKeyShare(peer=node.peer, slot_id=plan.slot_id, half=plan.half), Ack
+            )
         else:
-            ask = FetchKeyShare(node.peer, plan.slot_id)
-            share = gateway.ask(Service.GATEWAY, ask, KeyShareReply).half
+            ask = FetchKeyShare(peer=node.peer, slot_id=plan.slot_id)
+            share = gateway.receive(ask, KeyShareReply).half
     except MeshError as error:
         return ReportKeyShareTransfer(plan.slot_id, peer.host, problem=error.detail)
     return ReportKeyShareTransfer(plan.slot_id, peer.host, share)

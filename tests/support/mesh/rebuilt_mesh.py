@@ -157,10 +157,10 @@ class RebuiltMesh(AddressedMesh):
         if (query.member_id or query.server_id) not in {"", server.peer.member_id}:
             raise PeerUnreachableError("issued to another member")
         if query.member_id and (self.takes_offers or server is not self[OLD]):
-            request = backup.OfferTrustBundle(offer, self._get_peer(node).address)
+            request = backup.OfferTrustBundle(offer, source=self._get_peer(node).address)
             with suppress(MeshError):
-                return server.ask(Service.GATEWAY, request, TrustBundleReply).bundle
-        return server.ask(Service.GATEWAY, GetTrustBundle(), TrustBundleReply).bundle
+                return server.receive(request, TrustBundleReply).bundle
+        return server.receive(GetTrustBundle(), TrustBundleReply).bundle
 
     def _send_request_to_peer(self, node, target: NodeEndpoint, request, kind):
         view = node.broker.subsystems.node.mesh_view
@@ -171,7 +171,7 @@ class RebuiltMesh(AddressedMesh):
         server = self._connect(
             node, target.host, target.addresses, target.server_name, is_acceptable
         )
-        return server.ask(Service.GATEWAY, request, kind)
+        return server.receive(request, kind)
 
     def _connect(self, node, host, addresses, server_name, is_acceptable=lambda _server: True):
         source = next(key for key, other in self.nodes.items() if other is node)

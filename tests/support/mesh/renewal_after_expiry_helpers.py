@@ -88,7 +88,7 @@ class EnrolledHost:
             mesh_id or self.mesh_id, self.issued.leaf, csr
         )
         signature = (signer or self.key).sign(statement, ec.ECDSA(hashes.SHA256()))
-        return RenewExpiredCertificate(self.issued.leaf, csr, signature, source)
+        return RenewExpiredCertificate(self.issued.leaf, csr, signature, source=source)
 
     def install_certificate(self, issued: IssuedCertificateChain) -> None:
         """Install a certificate issued for the pending key and generate a new pending key."""
@@ -118,5 +118,7 @@ def renew_expired_certificate(
 def renew_over_mutual_tls(broker: InProcessBroker, member: EnrolledHost) -> IssuedCertificateChain:
     """Renew a certificate that is still valid, as a member does over mutual TLS."""
     csr = make_csr(member.host, key=member.pending_key)
-    request = RenewCallerCertificate(peer_from_certificate(member.issued, member.host), csr)
+    request = RenewCallerCertificate(
+        peer=peer_from_certificate(member.issued, member.host), csr=csr
+    )
     return broker.ask(Service.GATEWAY, request, RenewalAnswer).issued

@@ -141,7 +141,9 @@ class RenewalHarness:
         self, issued: IssuedCertificateChain, host: str, csr: bytes = b""
     ) -> IssuedCertificateChain:
         """Request a renewal as the member does over mutual TLS (a pull renewal)."""
-        request = RenewCallerCertificate(peer_from_certificate(issued, host), csr or make_csr(host))
+        request = RenewCallerCertificate(
+            peer=peer_from_certificate(issued, host), csr=csr or make_csr(host)
+        )
         return self.broker.send(self.gateway, request, RenewalAnswer).issued
 
     def report_served_certificate(
@@ -149,7 +151,7 @@ class RenewalHarness:
     ) -> None:
         """Report, as the member, which certificate it serves."""
         request = ReportInstalledCertificate(
-            issued.serial, state, "", peer_from_certificate(issued, host)
+            issued.serial, state, "", peer=peer_from_certificate(issued, host)
         )
         self.broker.send(self.gateway, request, Ack)
 

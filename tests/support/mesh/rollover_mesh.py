@@ -160,7 +160,7 @@ class RolloverMesh(InProcessMesh):
                 issued = node.broker.send(identity, renewal, RenewalAnswer).issued
             else:
                 assert lease.item.primary is not None
-                request = RenewCallerCertificate(node.peer, csr)
+                request = RenewCallerCertificate(peer=node.peer, csr=csr)
                 issued = self._send_request_to_peer(
                     node, lease.item.primary, request, RenewalAnswer
                 ).issued
@@ -259,7 +259,7 @@ class RolloverMesh(InProcessMesh):
         The node fetches it from `source`, whose certificate it can no longer verify. Return whether
         the node's bundle changed.
         """
-        answer = self[source].ask(Service.GATEWAY, GetTrustBundle(handover=True), TrustBundleReply)
+        answer = self[source].receive(GetTrustBundle(handover=True), TrustBundleReply)
         if not answer.bundle:
             return False
         request = InstallTrustBundle(answer.bundle, source)

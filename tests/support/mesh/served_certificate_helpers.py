@@ -53,8 +53,8 @@ def has_status_warning(mesh: InProcessMesh, *words: str) -> bool:
 def issue_certificate_without_installing(mesh: InProcessMesh, host: str) -> IssuedCertificateChain:
     """Issue a member's next certificate without installing it."""
     node = mesh[host]
-    request = RenewCallerCertificate(node.peer, make_csr(host))
-    return mesh.primary().ask(Service.GATEWAY, request, RenewalAnswer).issued
+    request = RenewCallerCertificate(peer=node.peer, csr=make_csr(host))
+    return mesh.primary().receive(request, RenewalAnswer).issued
 
 
 def install_and_report_certificate(
@@ -83,8 +83,8 @@ def report_served_state(
         True, issued.serial, wall_clock_s(), issued.not_after, state, detail
     )
     node.ask(Service.RENEWAL, note, Ack)
-    request = ReportInstalledCertificate(issued.serial, state, detail, node.peer)
-    mesh.primary().ask(Service.GATEWAY, request, Ack)
+    request = ReportInstalledCertificate(issued.serial, state, detail, peer=node.peer)
+    mesh.primary().receive(request, Ack)
 
 
 def renew(mesh: InProcessMesh, host: str) -> IssuedCertificateChain:

@@ -168,7 +168,7 @@ class SimulatedMemberFleet:
         ]
         requests = [
             RenewCallerCertificate(
-                peer_from_certificate(m.issued, m.host), m.get_or_create_pending_csr()
+                peer=peer_from_certificate(m.issued, m.host), csr=m.get_or_create_pending_csr()
             )
             for m in late
         ]

@@ -36,13 +36,13 @@ def prove_key(node: InProcessNode, host: str, key: SSHPrivateKeyTypes) -> SSHHos
 def certify_own_keys(mesh: InProcessMesh, host: str, *keys: SSHPrivateKeyTypes) -> str:
     """Prove that the keys belong to `host`, and return a certificate for the first."""
     proofs = tuple(prove_key(mesh.primary(), host, key) for key in keys)
-    request = wire.CertifySSHHost(proofs[0].public_key, "", mesh[host].peer, proofs)
-    return mesh.primary().ask(Service.GATEWAY, request, wire.SSHHostCertificate).certificate
+    request = wire.CertifySSHHost(proofs[0].public_key, "", peer=mesh[host].peer, proofs=proofs)
+    return mesh.primary().receive(request, wire.SSHHostCertificate).certificate
 
 
 def certify_host(mesh: InProcessMesh, host: str, key: str, served: str = "") -> SSHCertificateInfo:
-    request = wire.CertifySSHHost(key, served, mesh[host].peer)
-    answer = mesh.primary().ask(Service.GATEWAY, request, wire.SSHHostCertificate)
+    request = wire.CertifySSHHost(key, served, peer=mesh[host].peer)
+    answer = mesh.primary().receive(request, wire.SSHHostCertificate)
     certificate = parse_certificate(answer.certificate)
     assert certificate is not None
     return certificate

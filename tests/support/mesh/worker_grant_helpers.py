@@ -87,8 +87,8 @@ def bind_worker_key(
     mesh: InProcessMesh, host: str, key: str = KEY, at: str = "atlas"
 ) -> RemoteWorkerConnectionInfo:
     """Bind a CURVE public key to the remote worker grant of `host`, as if over mutual TLS."""
-    return mesh[at].ask(
-        Service.GATEWAY, RegisterRemoteWorkerKey(mesh[host].peer, key), RemoteWorkerConnectionInfo
+    return mesh[at].receive(
+        RegisterRemoteWorkerKey(peer=mesh[host].peer, public_key=key), RemoteWorkerConnectionInfo
     )
 
 

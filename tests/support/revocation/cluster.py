@@ -267,7 +267,7 @@ class Cluster(RolloverMesh):
             return "the primary is fetching bundles"
         ledger = primary.core.ledger
         if len(running) == 1:  # a bundle is signed when it is asked for
-            primaries[0].ask(Service.GATEWAY, GetTrustBundle(), TrustBundleReply)
+            primaries[0].receive(GetTrustBundle(), TrustBundleReply)
         version = (ledger.term, ledger.get_last_bundle_change_sequence())
         for node in running:
             state, own = node.broker.subsystems.node, node.broker.ledger
@@ -350,8 +350,8 @@ class Cluster(RolloverMesh):
 
     def renew_now(self, host: str) -> None:
         """Renew the certificate of a node other than the primary."""
-        request = RenewCallerCertificate(self[host].peer, make_csr(host))
-        issued = self.primary().ask(Service.GATEWAY, request, RenewalAnswer).issued
+        request = RenewCallerCertificate(peer=self[host].peer, csr=make_csr(host))
+        issued = self.primary().receive(request, RenewalAnswer).issued
         self.install_and_report_certificate(self[host], issued)
 
     def archive_journal(self, host: str) -> None:

@@ -149,7 +149,7 @@ def _join(node: InProcessNode, holder: Holder) -> Certificate:
 
 
 def _renew_member(node: InProcessNode, holder: Holder, key: Key) -> Certificate:
-    request = RenewCallerCertificate(holder.credential, make_csr(holder.label, key=key))
+    request = RenewCallerCertificate(peer=holder.credential, csr=make_csr(holder.label, key=key))
     return _describe(node.ask(Service.GATEWAY, request, RenewalAnswer).issued.leaf, key)
 
 
@@ -290,7 +290,9 @@ def _grant_service(node: InProcessNode, holder: Holder) -> None:
 def _renew_service(node: InProcessNode, holder: Holder, key: Key) -> Certificate:
     assert holder.owner is not None
     peer: AuthenticatedPeer = holder.owner.credential
-    request = guests.IssueServiceCertificate(holder.label, make_csr(holder.label, key=key), peer)
+    request = guests.IssueServiceCertificate(
+        label=holder.label, csr=make_csr(holder.label, key=key), peer=peer
+    )
     return _describe(node.ask(Service.GATEWAY, request, RenewalAnswer).issued.leaf, key)
 
 
@@ -318,7 +320,7 @@ def _certify_ssh_host(
     assert holder.owner is not None
     line = encode_public_key(key.public_key())
     proof = replace(prove_key(node, holder.owner.label, signer or key), public_key=line)
-    request = ssh.CertifySSHHost(line, "", holder.owner.credential, (proof,))
+    request = ssh.CertifySSHHost(line, "", peer=holder.owner.credential, proofs=(proof,))
     return _describe_ssh(
         node.ask(Service.GATEWAY, request, ssh.SSHHostCertificate).certificate, key
     )

@@ -36,14 +36,14 @@ from broker.wire.hosts.enrollment import (
     JoinAnswer,
     JoinMeshRequest,
 )
-from broker.wire.hosts.renewal import CertificateInstallReply, RekeyCSRReply
-from broker.wire.ids import Service
-from broker.wire.mesh_api import (
-    REPLY_JSON,
+from broker.wire.hosts.renewal import (
+    CertificateInstallReply,
     InstallCertificateBody,
-    ProblemDocument,
+    RekeyCSRReply,
     RekeyCSRRequestBody,
 )
+from broker.wire.ids import Service
+from broker.wire.mesh_api import REPLY_JSON, ProblemDocument
 from broker.wire.node import Membership, NodeEndpoint
 from tests.support.asyncio_server import stop_listening
 from tests.support.polling import PATIENCE_S

@@ -15,11 +15,12 @@ from broker.wire.base import Ack, Body, Request
 from broker.wire.hosts.enrollment import IssuedCertificateChain
 from broker.wire.hosts.renewal import (
     CertificateInstallReply,
+    InstallCertificateBody,
     RekeyCSRReply,
+    RekeyCSRRequestBody,
     RenewalAnswer,
     RenewWithLease,
 )
-from broker.wire.mesh_api import InstallCertificateBody, RekeyCSRRequestBody
 from broker.wire.node import NodeEndpoint
 from broker.wire.processes.work import (
     CompleteWork,

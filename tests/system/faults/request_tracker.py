@@ -225,7 +225,7 @@ class RequestTracker:
             assert isinstance(reply, RenewalAnswer), reply
             return partial(_ledger_has_certificate, reply.issued.serial)
 
-        request = RenewCallerCertificate(peer, make_csr(host.name))
+        request = RenewCallerCertificate(peer=peer, csr=make_csr(host.name))
         return self._new_tracked_request(Service.GATEWAY, request, on_reply)
 
     def _make_revocation_request(self) -> TrackedRequest:

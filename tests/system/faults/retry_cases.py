@@ -251,7 +251,7 @@ def _prepare_renewal_with_lease(_stage: PreparedMesh, ask: Ask) -> Request:
 def _prepare_renewal_request(stage: PreparedMesh, ask: Ask) -> Request:
     """Every member of the mesh is due, so first give one a certificate that is not."""
     ask(Service.CONSOLE, SetPolicy(PolicyPatch(renew_at=0.5), OPERATOR))
-    ask(Service.GATEWAY, RenewCallerCertificate(stage.peer("oak"), make_csr("oak")))
+    ask(Service.GATEWAY, RenewCallerCertificate(peer=stage.peer("oak"), csr=make_csr("oak")))
     return RequestMemberRenewal("oak", OPERATOR)
 
 
@@ -343,7 +343,9 @@ CASES: dict[type[Request], RetryCase] = {
         lambda _: AuthorizeServiceCertificate("radio", ("radio.home.arpa",), None, "oak", OPERATOR)
     ),
     IssueServiceCertificate: _make_gateway_retry_case(
-        lambda stage: IssueServiceCertificate("wiki", make_csr("wiki"), stage.peer("oak"))
+        lambda stage: IssueServiceCertificate(
+            label="wiki", csr=make_csr("wiki"), peer=stage.peer("oak")
+        )
     ),
     SignSSHUserKey: _make_console_retry_case(
         lambda _: SignSSHUserKey("ann", make_ssh_public_key(), ("admins",), 3600, OPERATOR)
@@ -380,15 +382,15 @@ CASES: dict[type[Request], RetryCase] = {
     ),
     LeaveMesh: _make_gateway_retry_case(lambda stage: LeaveMesh(stage.peer("oak"))),
     RenewCallerCertificate: _make_gateway_retry_case(
-        lambda stage: RenewCallerCertificate(stage.peer("oak"), make_csr("oak"))
+        lambda stage: RenewCallerCertificate(peer=stage.peer("oak"), csr=make_csr("oak"))
     ),
     ReportInstalledCertificate: _make_gateway_retry_case(
         lambda stage: ReportInstalledCertificate(
-            stage.peer("oak").serial, "served", "", stage.peer("oak")
+            stage.peer("oak").serial, "served", "", peer=stage.peer("oak")
         )
     ),
     RegisterRemoteWorkerKey: _make_gateway_retry_case(
-        lambda stage: RegisterRemoteWorkerKey(stage.peer("elm"), KEY)
+        lambda stage: RegisterRemoteWorkerKey(peer=stage.peer("elm"), public_key=KEY)
     ),
     RenewWithLease: RetryCase(Service.RENEWAL, _prepare_renewal_with_lease),
     CompleteWork: RetryCase(Service.RENEWAL, _prepare_work_completion),

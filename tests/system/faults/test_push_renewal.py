@@ -255,7 +255,8 @@ def request_renewal_as_member(node: RealNode, member: FakeMemberState) -> str:
     expires_at = UnixSeconds(int(old.not_valid_after_utc.timestamp()))
     digest = hashlib.sha256(old.public_bytes(Encoding.DER)).hexdigest()
     request = RenewCallerCertificate(
-        AuthenticatedPeer(member.serial, member.host, digest, expires_at), member.pending[1]
+        peer=AuthenticatedPeer(member.serial, member.host, digest, expires_at),
+        csr=member.pending[1],
     )
     with BrokerClient(load_node_paths(node), Service.GATEWAY, "pull") as gateway:
         return gateway.ask(request, RenewalAnswer).issued.serial

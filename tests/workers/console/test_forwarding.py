@@ -48,6 +48,7 @@ from broker.wire.people.ssh import ListSSHCertificates, SSHCertificatesView
 from broker.wire.people.ssh_trust import AllowedRole, SSHHostReport
 from broker.wire.people.tokens import CreateToken, RevokeToken, TokenView
 from broker.wire.reasons import Reason
+from broker.wire.routes import mesh_routes
 from tests.support.cli.real_console import InProcessRequester
 from tests.support.mesh.failover_helpers import stop_primary_and_await_failover
 from tests.support.mesh.in_process_broker import make_csr
@@ -55,7 +56,6 @@ from tests.support.mesh.in_process_mesh import InProcessMesh, install_fake_clock
 from tests.support.mesh.ssh_helpers import certify_host, make_ssh_public_key, report_ssh
 from tests.support.sample_messages import make_sample_message
 from workers.console import forwarding, service_grants
-from workers.gateway.replication import REPLICA_ROUTES
 from workers.gateway.routes import MESH_ROUTES
 from workers.shared.httpserver.problem import HTTPError
 from workers.shared.httpserver.routes import Caller, HTTPRequest, RouteTable
@@ -63,7 +63,7 @@ from workers.shared.httpserver.routes import Caller, HTTPRequest, RouteTable
 R = TypeVar("R", bound=Reply)
 KEY = b"k" * 16
 INVITE = CreateInvite("ab" * 32, "pi", (), 3600, "ann")
-ROUTE = next(route for route in REPLICA_ROUTES if route.path == wire.FORWARD_PATH)
+ROUTE = next(route for route in MESH_ROUTES if route.path == mesh_routes.FORWARD.path)
 FORWARDABLE = [kind for kind, declared in HANDLERS.items() if declared.is_forwardable]
 
 
@@ -80,24 +80,27 @@ class SimulatedRelay:
         self.posts = 0
 
     async def call(
-        self, primary: NodeEndpoint, _path: str, body: Body | None, kind: Any, _timeout_s: float
+        self, primary: NodeEndpoint, route: Any, body: Body | None, _timeout_s: float
     ) -> Any:
         if not self._mesh.can_reach(self._host, primary.host):
             raise errors.PeerUnreachableError("no address answered")
         if body is None:
-            return kind()
+            return None
         self.posts += 1
         before, after, self.before, self.after = self.before, self.after, None, None
         if before is not None:
             before()
         assert ROUTE.serve is not None
         response = await ROUTE.serve(
-            HTTPRequest(Caller("", self._mesh[self._host].peer), body=body),
+            HTTPRequest(
+                Caller("", self._mesh[self._host].peer),
+                body=ROUTE.decode(msgspec.json.encode(body), ROUTE.body),
+            ),
             InProcessRequester(self._mesh[primary.host].broker, service=Service.GATEWAY),
         )
         if after is not None:
             after()
-        return msgspec.json.decode(response.body, type=kind)
+        return msgspec.json.decode(response.body, type=route.reply)
 
 
 class Console:
@@ -596,16 +599,18 @@ def test_relayed_dry_run_of_a_release_is_never_executed(
     ]
 
     async def call(
-        _primary: NodeEndpoint, path: str, body: Any, kind: Any, _timeout_s: float
+        _primary: NodeEndpoint, declared: Any, body: Any, _timeout_s: float, **values: str
     ) -> Any:
         try:
-            route, parameters = RouteTable(released).find_route("POST", path)
+            route, parameters = RouteTable(released).find_route(
+                "POST", declared.format_path(**values)
+            )
         except HTTPError:
             raise errors.NotFoundError("no such path") from None
         body = msgspec.structs.replace(body, dry_run=False) if is_primary_older else body
         assert route.build_request is not None
         request = HTTPRequest(Caller("", mesh["cedar"].peer), parameters, body=body)
-        return mesh["atlas"].ask(Service.GATEWAY, route.build_request(request), kind)
+        return mesh["atlas"].ask(Service.GATEWAY, route.build_request(request), declared.reply)
 
     relay = SimpleNamespace(call=call, close=lambda: None)
     monkeypatch.setattr(service_grants, "PrimaryRelay", lambda _paths: relay)

@@ -13,12 +13,12 @@ from broker.wire.cluster.failover_probes import (
     DiscoveredMDNSService,
     FailoverPlan,
     HelloAnswer,
+    KeyHolderProbeBody,
     PeerProbeResult,
 )
 from broker.wire.cluster.mdns_name import build_mdns_service_label, format_host_name_for_txt_record
 from broker.wire.cluster.signed_statements import SignedStatementGossip
 from broker.wire.hostname import LABEL_LENGTH_MAX, truncate_name_with_hash_suffix
-from broker.wire.mesh_api import KeyHolderProbeBody
 from broker.wire.node import NodeEndpoint
 from tests.support.workers.worker_loop_helpers import GOSSIP, PIN, endpoint, make_role_report
 from workers.failover.probe_rules import (

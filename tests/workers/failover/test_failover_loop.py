@@ -23,6 +23,7 @@ from broker.wire.cluster.failover_probes import (
     FailoverPlan,
     GetFailoverPlan,
     HelloAnswer,
+    KeyHolderProbeBody,
     MDNSAnnouncement,
     PeerProbeResult,
     ReportProbeResults,
@@ -30,7 +31,6 @@ from broker.wire.cluster.failover_probes import (
 from broker.wire.cluster.signed_statements import SignedStatementGossip
 from broker.wire.events import RoleChanged
 from broker.wire.ids import Service
-from broker.wire.mesh_api import KeyHolderProbeBody
 from broker.wire.node import GetNode, NodeEndpoint
 from tests.support.polling import FOREVER_MS, PATIENCE_S, eventually
 from tests.support.stub_broker import StubBroker, make_unenrolled_node_view

@@ -20,7 +20,7 @@ from broker.common.settings.sections import Settings
 from broker.common.units import UnixSeconds
 from broker.wire.base import Ack, Request
 from broker.wire.cluster import copy_transfer
-from broker.wire.cluster.failover_probes import HelloAnswer, KeyHolderProbe
+from broker.wire.cluster.failover_probes import HelloAnswer, KeyHolderProbe, KeyHolderProbeBody
 from broker.wire.cluster.replication import (
     MARKS_MAX,
     EncryptedCAKeyPackage,
@@ -37,19 +37,21 @@ from broker.wire.cluster.replication import (
 )
 from broker.wire.hosts.renewal import (
     CertificateInstallReply,
+    InstallCertificateBody,
     RekeyCSRReply,
+    RekeyCSRRequestBody,
     StartCertificateInstall,
     StartRekey,
 )
 from broker.wire.hosts.roster import HeartbeatAnswer, HeartbeatBody, RecordHeartbeat, WhoAmI
 from broker.wire.ids import Service
-from broker.wire.mesh_api import InstallCertificateBody, KeyHolderProbeBody, RekeyCSRRequestBody
+from broker.wire.routes import mesh_routes
+from broker.wire.routes.mesh_routes import MERGE_BODY_BYTES
 from tests.support.polling import FOREVER_S, PATIENCE_S, eventually
 from tests.support.stub_broker import StubBroker
 from tests.support.workers.gateway_harness import LIMITS, GatewayHarness, active_member_whoami_reply
 from tests.support.workers.server_harness import EventLoopThread, HTTPTestClient, open_https_client
 from tests.support.workers.worker_loop_helpers import GOSSIP, make_role_report
-from workers.gateway.replication import MERGE_BODY_BYTES
 from workers.gateway.routes import MESH_ROUTES
 from workers.shared.httpserver.routes import Caller, HTTPRequest
 
@@ -114,8 +116,11 @@ def test_backup_chunk_is_read_for_the_authenticated_peer(gateway_harness: Gatewa
     gateway_harness.broker.answers[copy_transfer.ReadCopyChunk] = lambda _: chunk
 
     with connect_as_member(gateway_harness) as client:
-        response = client.ask("POST", copy_transfer.PATH, {"digest": "ab", "offset": 7})
-        assert client.ask("POST", copy_transfer.PATH, {"digest": "ab", "offset": -1}).status == 400
+        response = client.ask("POST", mesh_routes.BACKUP_COPY.path, {"digest": "ab", "offset": 7})
+        assert (
+            client.ask("POST", mesh_routes.BACKUP_COPY.path, {"digest": "ab", "offset": -1}).status
+            == 400
+        )
 
     request = gateway_harness.broker.received_requests(copy_transfer.ReadCopyChunk)[0]
     assert (request.peer.host, request.position.offset, response.body) == ("nas", 7, chunk.data)

@@ -50,7 +50,7 @@ def test_renew_expired_needs_no_client_certificate_and_uses_the_tcp_source_addre
         response = client.ask("POST", PATH, BODY | {"source": "10.0.0.1"})
     assert (response.status, response.json["issued"]["serial"]) == (200, "ab")
     (asked,) = gateway_harness.broker.received_requests(RenewExpiredCertificate)
-    assert asked == RenewExpiredCertificate(b"old", b"request", b"signed", "127.0.0.1")
+    assert asked == RenewExpiredCertificate(b"old", b"request", b"signed", source="127.0.0.1")
 
 
 def test_renew_expired_is_not_served_on_the_mesh_port(gateway_harness: GatewayHarness) -> None:

@@ -14,11 +14,13 @@ from broker.common.errors import NotAMemberError, RevokedError
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import HeartbeatSettings, Settings
+from broker.wire import codec
 from broker.wire.base import Ack, Reply, Request
 from broker.wire.cluster import copy_transfer
 from broker.wire.cluster.backup_copies import CopyOffer
 from broker.wire.events import RoleChanged
 from broker.wire.hosts.roster import (
+    AuthenticatedPeer,
     GetHeartbeatPlan,
     HeartbeatAnswer,
     HeartbeatBody,
@@ -26,8 +28,13 @@ from broker.wire.hosts.roster import (
     ReportHeartbeatReply,
 )
 from broker.wire.ids import Service
+from broker.wire.messages import RequestEnvelope
 from broker.wire.node import GetNode, NodeEndpoint
+from broker.wire.processes.timer import INTERVAL_VARIABLE
+from broker.wire.routes import mesh_routes
+from tests.support.mesh import gateway
 from tests.support.polling import FOREVER_S, eventually
+from tests.support.sample_messages import make_sample_message
 from tests.support.stub_broker import StubBroker, make_unenrolled_node_view
 from tests.support.workers.fake_node import FakeNode, RecordedRequest, Table
 from tests.support.workers.small_ca import SmallCA
@@ -43,6 +50,7 @@ from tests.support.workers.worker_loop_helpers import (
     start_worker_process,
 )
 from workers.heartbeat.loop import CA_MISMATCH, RESPONDED, HeartbeatLoop, compute_request_timeout_ms
+from workers.shared.httpserver.routes import Caller
 from workers.shared.loop import IterationResult, WorkerContext
 from workers.shared.peers.session import PeerSession
 
@@ -508,7 +516,7 @@ def test_heartbeats_continue_while_a_backup_download_stalls(
 
     answer = msgspec.structs.replace(make_heartbeat_reply(next_ms=1), copy_offer=CopyOffer("ab", 6))
     fake_primary.table["POST", "/v1/heartbeat"] = lambda _: answer
-    fake_primary.table["POST", copy_transfer.PATH] = serve
+    fake_primary.table["POST", mesh_routes.BACKUP_COPY.path] = serve
     stub_broker.answers[copy_transfer.ReportCopyOffer] = plan
     stub_broker.answers[copy_transfer.StoreCopyChunk] = plan
     try:
@@ -518,4 +526,35 @@ def test_heartbeats_continue_while_a_backup_download_stalls(
     finally:
         released.set()
     eventually(lambda: heartbeat_loop.run_iteration(worker_context) and stored == content)
-    assert len(fake_primary.requests_for_path(copy_transfer.PATH)) == 3
+    assert len(fake_primary.requests_for_path(mesh_routes.BACKUP_COPY.path)) == 3
+
+
+def test_every_heartbeat_field_gets_from_the_plan_to_the_request_for_the_primary(
+    settings, worker_context, stub_broker, fake_primary, monkeypatch
+):
+    plan = msgspec.structs.replace(
+        make_sample_message(HeartbeatPlan),
+        targets=(fake_primary.endpoint(),),
+        deployments_for=("node-a",),
+        elsewhere=(),
+    )
+    stub_broker.answers[GetHeartbeatPlan] = lambda _: plan
+    monkeypatch.setenv(INTERVAL_VARIABLE, "600")
+    now = wall_clock_s()
+    HeartbeatLoop(settings, PeerSession, lambda: now).run_iteration(worker_context)
+
+    (sent,) = fake_primary.received
+    caller = Caller("", make_sample_message(AuthenticatedPeer))
+    route, request = gateway.decode_request(sent.method, sent.path, sent.body, caller)
+    frames = codec.encode(RequestEnvelope(bytes(16), 1, route.build_request(request)))
+    arrived = codec.decode_request_envelope(frames).request
+    expected = msgspec.structs.replace(plan, clock=now, timer_s=600)
+    for field in msgspec.structs.fields(HeartbeatBody):
+        assert getattr(arrived, field.name) == getattr(expected, field.name) != field.default
+
+
+def test_heartbeat_plan_has_no_field_of_its_own_but_the_targets():
+    """A field that is added to the plan alone would never be sent."""
+    own = set(HeartbeatPlan.__struct_fields__) - set(HeartbeatBody.__struct_fields__)
+
+    assert own == {"targets", "deployments_for", "elsewhere"}

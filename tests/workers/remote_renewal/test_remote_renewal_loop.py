@@ -30,12 +30,13 @@ from broker.wire.cluster.signed_statements import SignedRenewalAuthorization
 from broker.wire.hosts.enrollment import IssuedCertificateChain
 from broker.wire.hosts.renewal import (
     CertificateInstallReply,
+    InstallCertificateBody,
     RekeyCSRReply,
+    RekeyCSRRequestBody,
     RenewalAnswer,
     RenewWithLease,
 )
 from broker.wire.ids import Service
-from broker.wire.mesh_api import InstallCertificateBody, RekeyCSRRequestBody
 from broker.wire.node import GetNode, Membership, NodeEndpoint, NodeView
 from broker.wire.processes.liveness import Goodbye, WorkerHeartbeat
 from broker.wire.processes.remote_workers import (

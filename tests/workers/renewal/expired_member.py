@@ -15,8 +15,7 @@ from broker.common.units import UnixSeconds
 from broker.wire.base import Ack
 from broker.wire.hosts import renewal_proofs
 from broker.wire.hosts.enrollment import IssuedCertificateChain
-from broker.wire.hosts.renewal import RenewalAnswer, ReportOwnCertificate
-from broker.wire.mesh_api import RenewExpiredBody
+from broker.wire.hosts.renewal import RenewalAnswer, RenewExpiredBody, ReportOwnCertificate
 from broker.wire.node import GetNode, Membership, NodeEndpoint
 from broker.wire.processes.work import (
     CompleteWork,

@@ -88,11 +88,11 @@ class Member:
         return [r.detail for r in (*self.services.list_reports(), self.ssh.report) if r.detail]
 
     def _issue(self, label, body):
-        request = IssueServiceCertificate(label, body.csr, self.node.peer)
+        request = IssueServiceCertificate(label=label, csr=body.csr, peer=self.node.peer)
         return self._ask_ca(request, RenewalAnswer).issued
 
     def _certify(self, body):
-        request = CertifySSHHost(body.public_key, body.served_serial, self.node.peer)
+        request = CertifySSHHost(body.public_key, body.served_serial, peer=self.node.peer)
         return self._ask_ca(request, SSHHostCertificate)
 
     def _ask_ca(self, request, kind):

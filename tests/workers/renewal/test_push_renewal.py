@@ -14,8 +14,7 @@ from broker.common.errors import (
     StorageError,
     UnavailableError,
 )
-from broker.wire.hosts.renewal import RenewWithLease
-from broker.wire.mesh_api import InstallCertificateBody, RekeyCSRRequestBody
+from broker.wire.hosts.renewal import InstallCertificateBody, RekeyCSRRequestBody, RenewWithLease
 from broker.wire.processes.work import (
     CompleteWork,
     ExtendLease,

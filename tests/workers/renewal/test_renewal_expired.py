@@ -25,8 +25,7 @@ from broker.common.errors import (
 from broker.common.runtime.paths import Paths
 from broker.wire.base import Ack
 from broker.wire.hosts import renewal_proofs
-from broker.wire.hosts.renewal import RenewalAnswer
-from broker.wire.mesh_api import RenewExpiredBody
+from broker.wire.hosts.renewal import RenewalAnswer, RenewExpiredBody
 from broker.wire.node import NodeEndpoint
 from broker.wire.processes.work import (
     InstallResult,

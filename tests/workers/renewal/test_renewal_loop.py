@@ -36,18 +36,16 @@ from broker.wire.certificates.service_page import ServiceRenewalsView, TakeServi
 from broker.wire.events import CALockStateChanged, RoleChanged, WorkAvailable
 from broker.wire.hosts.renewal import (
     CertificateInstallReply,
+    InstallCertificateBody,
     RekeyCSRReply,
+    RekeyCSRRequestBody,
     RenewalAnswer,
+    RenewCertificateBody,
     RenewWithLease,
+    ReportInstalledCertificateBody,
     ReportOwnCertificate,
 )
 from broker.wire.ids import Service
-from broker.wire.mesh_api import (
-    InstallCertificateBody,
-    RekeyCSRRequestBody,
-    RenewCertificateBody,
-    ReportInstalledCertificateBody,
-)
 from broker.wire.node import GetNode, Membership
 from broker.wire.processes.liveness import WorkerHeartbeat
 from broker.wire.processes.work import (

@@ -6,8 +6,11 @@ import pytest
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.paths import Paths
 from broker.wire.base import Ack
-from broker.wire.hosts.renewal import RenewWithLease, ReportOwnCertificate
-from broker.wire.mesh_api import ReportInstalledCertificateBody
+from broker.wire.hosts.renewal import (
+    RenewWithLease,
+    ReportInstalledCertificateBody,
+    ReportOwnCertificate,
+)
 from broker.wire.processes.work import (
     DryRunHook,
     DryRunHookResult,

@@ -8,8 +8,7 @@ import pytest
 from broker.common.errors import PeerUnreachableError
 from broker.common.runtime.paths import Paths
 from broker.wire.hosts.enrollment import IssuedCertificateChain
-from broker.wire.hosts.renewal import RekeyCSRReply
-from broker.wire.mesh_api import RekeyCSRRequestBody
+from broker.wire.hosts.renewal import RekeyCSRReply, RekeyCSRRequestBody
 from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.polling import PATIENCE_MS, PATIENCE_S
 from tests.support.workers.fake_members import CSR, HUNG, MUTE, FakeMembers, MemberBehavior

@@ -26,8 +26,8 @@ from broker.common.errors import (
 from broker.common.runtime.paths import Paths
 from broker.wire.base import Ack
 from broker.wire.cluster.replication import JournalLongPollBody
+from broker.wire.hosts.renewal import ReportInstalledCertificateBody
 from broker.wire.hosts.roster import WhoAmIAnswer
-from broker.wire.mesh_api import ReportInstalledCertificateBody
 from broker.wire.node import NodeEndpoint
 from broker.wire.reasons import Reason
 from tests.support.errors import has_reason

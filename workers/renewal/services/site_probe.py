@@ -19,9 +19,9 @@ from broker.common.host import tls_probe, tls_session
 from broker.common.runtime.paths import Paths
 from broker.common.settings.probe_target import parse_tls_probe_target
 from broker.wire.hostname import is_ip_address
-from broker.wire.hosts.renewal import CRLTestCertificatesReply
-from broker.wire.mesh_api import CRLTestCertificatesBody
+from broker.wire.hosts.renewal import CRLTestCertificatesBody
 from broker.wire.node import NodeEndpoint
+from broker.wire.routes import mesh_routes
 from workers.renewal import client_paths
 from workers.renewal.services import site_verdict
 from workers.renewal.services.site_verdict import Client, Observation, Response, SiteTestPlan
@@ -30,6 +30,7 @@ from workers.shared.certificates.key import make_key_and_csr
 from workers.shared.certificates.pem import encode_certificate_pem
 from workers.shared.certificates.store import CertificateStore
 from workers.shared.membership import load_membership
+from workers.shared.peers.route_calls import call_route
 from workers.shared.peers.session import PeerSession
 
 CALL_TIMEOUT_S: Final = 10.0
@@ -164,8 +165,8 @@ def fetch_clients(paths: Paths, primary: NodeEndpoint, directory: Path) -> Probe
         raise NotAMemberError("this host has no usable certificate yet")
     key, csr = make_key_and_csr(membership.host)
     with PeerSession(paths, membership, timeout_s=CALL_TIMEOUT_S) as session:
-        answer = session.call(
-            primary, "POST", "/v1/listed", CRLTestCertificatesBody(csr), CRLTestCertificatesReply
+        answer = call_route(
+            session, primary, mesh_routes.CRL_TEST_CERTIFICATES, CRLTestCertificatesBody(csr)
         )
     own = live.tls_listener_chain_path, live.key
     clients = ProbeCertificates({"own": own}, {}, answer.crl_number, membership.server_name)

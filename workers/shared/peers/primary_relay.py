@@ -6,15 +6,16 @@ Each request is a blocking call in a separate thread. Sessions are reused.
 import asyncio
 import itertools
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from broker.common.errors import MeshError, NotPrimaryError, UnavailableError
 from broker.common.runtime.paths import Paths
-from broker.wire.base import Body
 from broker.wire.node import Membership, NodeEndpoint
+from broker.wire.routes.declaration import B, NodeRoute, R
 from workers.shared.membership import load_membership
+from workers.shared.peers.route_calls import call_route
 from workers.shared.peers.session_factory import make_peer_session_factory
 from workers.shared.peers.threaded_calls import ThreadedCalls
 
@@ -24,8 +25,6 @@ if TYPE_CHECKING:
 CALL_TIMEOUT_S = 10.0
 IDLE_SESSIONS_MAX = 4
 CONCURRENT_CALLS_MAX = 32
-
-A = TypeVar("A", bound=msgspec.Struct)
 
 
 class PrimaryRelay:
@@ -46,12 +45,12 @@ class PrimaryRelay:
     async def call(
         self,
         primary: NodeEndpoint,
-        path: str,
-        body: Body | None,
-        kind: type[A],
+        route: NodeRoute[B, R],
+        body: B,
         timeout_s: float = CALL_TIMEOUT_S,
-    ) -> A:
-        """POST `body`, or GET without one, and return the primary's reply.
+        **parameters: str,
+    ) -> R:
+        """Send `body` and return the primary's reply. `parameters` are those of the path.
 
         Raises:
             MeshError: The primary rejected the request or is unreachable.
@@ -60,13 +59,12 @@ class PrimaryRelay:
             raise UnavailableError("too many requests are waiting for the primary")
         session = self._acquire_session()
         call_id = next(self._numbers)
-        future: asyncio.Future[A] = asyncio.get_running_loop().create_future()
+        future: asyncio.Future[R] = asyncio.get_running_loop().create_future()
         self._waiting[call_id] = (session, future)
-        method = "GET" if body is None else "POST"
         self._calls.start(
             call_id,
             session,
-            partial(session.call, primary, method, path, body, kind, timeout_s=timeout_s),
+            partial(call_route, session, primary, route, body, timeout_s=timeout_s, **parameters),
         )
         return await future
 

@@ -32,6 +32,7 @@ from broker.common.runtime.paths import Paths
 from broker.common.settings.advertised_addresses import split_host_and_port
 from broker.wire.base import Body
 from broker.wire.node import Membership, NodeEndpoint
+from broker.wire.routes import public_paths
 from workers.shared.certificates.crl_lookup import (
     CRL_FILE,
     get_crl_file_inode_and_mtime,
@@ -394,9 +395,8 @@ def fetch_unverified_root_certificate(url: str, timeout_s: float = TIMEOUT_S) ->
     context = create_unverified_tls_context()
     with warnings.catch_warnings(), open_https_session(context, None) as session:
         warnings.simplefilter("ignore", InsecureRequestWarning)  # the caller checks the pin
-        raw = send_to_first_reachable_url(
-            session, [f"{url.rstrip('/')}/v1/ca.pem"], OutboundRequest("GET", None, timeout_s)
-        )
+        urls = [f"{url.rstrip('/')}{public_paths.ROOT_PEM}"]
+        raw = send_to_first_reachable_url(session, urls, OutboundRequest("GET", None, timeout_s))
     try:
         return x509.load_pem_x509_certificate(raw).public_bytes(Encoding.DER)
     except PARSE_ERRORS:

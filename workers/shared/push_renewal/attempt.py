@@ -20,14 +20,20 @@ from broker.common.units import Millis
 from broker.wire.base import Body, Reply
 from broker.wire.cluster.signed_statements import CSROwnershipProof
 from broker.wire.hosts.enrollment import IssuedCertificateChain
-from broker.wire.hosts.renewal import CertificateInstallReply, RekeyCSRReply
-from broker.wire.mesh_api import InstallCertificateBody, RekeyCSRRequestBody
+from broker.wire.hosts.renewal import (
+    CertificateInstallReply,
+    InstallCertificateBody,
+    RekeyCSRReply,
+    RekeyCSRRequestBody,
+)
 from broker.wire.processes.work import InstallResult, RenewMember, WorkFailed
+from broker.wire.routes import mesh_routes
+from broker.wire.routes.declaration import AnyNodeRoute
 from workers.shared.push_renewal.report import format_error_with_hint
 
 Step = Literal["csr", "sign", "install", "tell", "over"]
 
-INSTALL_TIMEOUT_MS = 125_000
+INSTALL_TIMEOUT_MS = mesh_routes.INSTALL.timeout_ms + 5_000
 """A member responds to an install request once its hooks finish, or after 120 s at most."""
 
 EXTEND_EVERY_MS = 20_000
@@ -75,12 +81,12 @@ class RenewalAttempt(msgspec.Struct):
     def is_current_step_a_broker_request(self) -> bool:
         return self.step in {"sign", "tell"}
 
-    def build_next_request_to_member(self) -> tuple[str, Body]:
-        """Return the path and body of the current call to the member."""
+    def build_next_request_to_member(self) -> tuple[AnyNodeRoute, Body]:
+        """Return the route and body of the current call to the member."""
         if self.step == "csr":
-            return "/v1/renewal/csr", RekeyCSRRequestBody(self.item.term, self.item.mandate)
+            return mesh_routes.REKEY, RekeyCSRRequestBody(self.item.term, self.item.mandate)
         assert self.issued is not None, "the certificate must be signed before it is installed"
-        return "/v1/renewal/install", InstallCertificateBody(
+        return mesh_routes.INSTALL, InstallCertificateBody(
             leaf=self.issued.leaf,
             issuing=self.issued.issuing,
             term=self.item.term,

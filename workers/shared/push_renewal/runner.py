@@ -20,6 +20,7 @@ from broker.wire.base import Ack, Reply, Request
 from broker.wire.hosts import renewal
 from broker.wire.processes import work as wire
 from workers.shared.peers.parallel_calls import PeerSessionProtocol
+from workers.shared.peers.route_calls import call_route
 from workers.shared.peers.threaded_calls import GRACE_MS, SHUTDOWN_WAIT_MS, ThreadedCalls, Waiter
 from workers.shared.push_renewal.attempt import EXTEND_EVERY_MS, RETRY_DELAY_MS, RenewalAttempt
 from workers.shared.push_renewal.report import RenewalStats, log_renewal_result
@@ -152,19 +153,10 @@ class PushRenewalRunner:
             attempt.on_member_response(error)
             return
         self._sessions[lease_id] = session
-        path, body = attempt.build_next_request_to_member()
-        kind: type[Reply] = (
-            renewal.RekeyCSRReply if attempt.step == "csr" else renewal.CertificateInstallReply
-        )
+        route, body = attempt.build_next_request_to_member()
         timeout_ms = attempt.get_member_call_timeout_ms(self._policy.peer_timeout.ms)
         call = partial(
-            session.call,
-            attempt.item.endpoint,
-            "POST",
-            path,
-            body,
-            kind,
-            timeout_s=timeout_ms / 1000,
+            call_route, session, attempt.item.endpoint, route, body, timeout_s=timeout_ms / 1000
         )
         self._calls.start(lease_id, session, call, timeout_ms + GRACE_MS)
 

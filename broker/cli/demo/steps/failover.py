@@ -8,6 +8,7 @@ import signal
 import stat
 from pathlib import Path
 
+import msgspec
 from cryptography.hazmat.primitives import serialization
 
 from broker.cli.demo import tls
@@ -17,6 +18,8 @@ from broker.cli.demo.node import DemoNode, find_json_value
 from broker.cli.demo.steps.serve import OK, call_sample_service, start_sample_service
 from broker.common.clock import boottime_ms
 from broker.common.display.formatting import short_serial
+from broker.wire.hosts.renewal import RekeyCSRRequestBody
+from broker.wire.routes import mesh_routes
 
 PRIVATE_MODE = 0o600
 CONFLICT = 409
@@ -188,9 +191,9 @@ def _request_csr_posing_as_primary(
     )
     connection.connect()
     try:
-        body = json.dumps({"term": term})
+        body = msgspec.json.encode(RekeyCSRRequestBody(term))
         headers = {"Content-Type": "application/json"}
-        connection.request("POST", "/v1/renewal/csr", body, headers)
+        connection.request(mesh_routes.REKEY.method, mesh_routes.REKEY.path, body, headers)
         response = connection.getresponse()
         text = response.read()
     except (OSError, http.client.HTTPException) as error:

@@ -14,10 +14,10 @@ from broker.cli.demo.context import DemoContext
 from broker.cli.demo.node import find_json_value, run_program
 from broker.cli.demo.tls import NonReconnectingTLSConnection, get_mesh_tls_endpoint
 from broker.common.clock import boottime_ms
+from broker.wire.routes import mesh_routes
 
 OK = 200
 FORBIDDEN = 403
-WHOAMI = "/v1/whoami"
 
 
 def revoke_member_and_check_rejected(ctx: DemoContext) -> str:
@@ -27,7 +27,8 @@ def revoke_member_and_check_rejected(ctx: DemoContext) -> str:
     open_connection = NonReconnectingTLSConnection(endpoint, context)
     open_connection.connect()
     fail_step_unless(
-        open_connection.get(WHOAMI)[0] == OK, "node-c was rejected before it was revoked"
+        open_connection.get(mesh_routes.WHOAMI.path)[0] == OK,
+        "node-c was rejected before it was revoked",
     )
     session = open_connection.tls.session
     ctx.primary.run_cli_checked(
@@ -56,7 +57,7 @@ def revoke_member_and_check_rejected(ctx: DemoContext) -> str:
 def _get_rejection_code(connection: NonReconnectingTLSConnection) -> str:
     """Send one request and return the 403 error code, or a description of any other outcome."""
     try:
-        status, body = connection.get(WHOAMI)
+        status, body = connection.get(mesh_routes.WHOAMI.path)
     except (OSError, http.client.HTTPException) as error:
         return f"no response ({error})"
     finally:

@@ -18,6 +18,7 @@ from broker.cli.demo.context import DemoContext
 from broker.cli.demo.node import build_clean_environment, find_json_value, run_program
 from broker.cli.demo.untrusted_ca import create_untrusted_identity
 from broker.common.display.formatting import short_serial
+from broker.wire.routes import mesh_routes
 
 OK = 200
 APP_TIMEOUT_S = 10.0
@@ -67,7 +68,7 @@ def check_mutual_tls(ctx: DemoContext) -> str:
     )
     anonymous = ctx.create_tls_context_for_identity(None)
     outcomes = [
-        tls.check_endpoint_rejects_client(endpoint, context, "/v1/whoami")
+        tls.check_endpoint_rejects_client(endpoint, context, mesh_routes.WHOAMI.path)
         for endpoint in (
             tls.get_sample_service_endpoint(ctx.node_c),
             tls.get_mesh_tls_endpoint(ctx.node_a),
@@ -91,7 +92,7 @@ def _check_gateway_identifies_caller(ctx: DemoContext) -> None:
         tls.get_mesh_tls_endpoint(ctx.node_a), ctx.create_tls_context_for_node(ctx.node_b)
     )
     connection.connect()
-    status, body = connection.get("/v1/whoami")
+    status, body = connection.get(mesh_routes.WHOAMI.path)
     connection.close()
     fail_step_unless(
         status == OK and ctx.node_b.name.encode() in body,

@@ -21,7 +21,7 @@ from broker.server.holders.revocation_publishing.state import PublishingState
 from broker.server.ledger.rows import MemberRow
 from broker.wire.cluster.backup_copies import CopyOffer, CopyReport
 from broker.wire.hosts.roster import RecordHeartbeat
-from broker.wire.monitoring.reporters import ReporterStatus, TargetOffer
+from broker.wire.monitoring.reporters import AlertTargetLoan, ReporterStatus
 from broker.wire.people.dashboard import DashboardSession
 
 
@@ -47,9 +47,9 @@ class RosterState(Subsystem):
     answer_copy_report: Callable[[MemberRow, CopyReport, UnixSeconds], CopyOffer | None] = (
         lambda *_: None
     )
-    lend_targets: Callable[[Batch, MemberRow, RecordHeartbeat, UnixSeconds], TargetOffer | None] = (
-        lambda *_: None
-    )
+    lend_targets: Callable[
+        [Batch, MemberRow, RecordHeartbeat, UnixSeconds], AlertTargetLoan | None
+    ] = lambda *_: None
     on_heartbeat_sent: Callable[[Millis], ReporterStatus | None] = lambda _: None
     on_heartbeat_answered: Callable[..., None] = lambda *_, **__: None
     prune_queue: deque[str] = msgspec.field(default_factory=deque)

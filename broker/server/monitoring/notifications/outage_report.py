@@ -29,7 +29,7 @@ from broker.wire.events import WorkAvailable
 from broker.wire.hosts.roster import HeartbeatAnswer
 from broker.wire.ids import Service
 from broker.wire.monitoring.notifications import NoticeEvent, Notification
-from broker.wire.monitoring.reporters import LENT_PREFIX, ReporterStatus, TargetOffer
+from broker.wire.monitoring.reporters import LENT_PREFIX, AlertTargetLoan, ReporterStatus
 
 LOCAL_KEY = "outage-report"
 HEARTBEAT_GAP_MS = 150_000
@@ -117,7 +117,7 @@ def _load(notifications: NotificationState) -> SavedOutage:
     return msgspec.msgpack.decode(raw, type=SavedOutage) if raw else SavedOutage()
 
 
-def _store(notifications: NotificationState, offer: TargetOffer | None, at: Moment) -> None:
+def _store(notifications: NotificationState, offer: AlertTargetLoan | None, at: Moment) -> None:
     """A failure is retried, because the next heartbeat shows the primary what this host holds."""
     try:
         lent_targets.save(notifications.health.sharing, offer)

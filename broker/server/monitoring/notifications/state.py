@@ -17,7 +17,7 @@ from broker.server.monitoring.notifications.logic.delivery import (
 )
 from broker.wire.monitoring.notifications import NoticeEvent
 from broker.wire.monitoring.problems import HealthProblem
-from broker.wire.monitoring.reporters import TargetOffer
+from broker.wire.monitoring.reporters import AlertTargetLoan
 
 
 class AlertScanAndRetryState(msgspec.Struct):
@@ -70,7 +70,7 @@ class OutageWatch(msgspec.Struct):
     asked_ms: int = 0
     silent_since_ms: int | None = None
     has_answer: bool = False
-    offer: TargetOffer | None = None
+    offer: AlertTargetLoan | None = None
     is_withdrawn: bool = False
     delete_at_ms: int = 0
 

@@ -11,7 +11,7 @@ from broker.common.settings import loading
 from broker.common.settings.sections import NotifySettings
 from broker.server.monitoring.shared_settings import apply, store
 from broker.server.monitoring.shared_settings.state import SharingState
-from broker.wire.monitoring.reporters import LENT_PREFIX, LentTargets, TargetOffer
+from broker.wire.monitoring.reporters import LENT_PREFIX, AlertTargetLoan, LentTargets
 
 
 def get_digest(sharing: SharingState) -> str:
@@ -42,7 +42,7 @@ def list_names(sharing: SharingState) -> tuple[str, ...]:
     return tuple(LENT_PREFIX + kind for kind in get_settings(sharing).configured_target_names)
 
 
-def save(sharing: SharingState, offer: TargetOffer | None) -> None:
+def save(sharing: SharingState, offer: AlertTargetLoan | None) -> None:
     """Replace or delete the targets. Raises `StorageError`."""
     copy = replace(apply.get_local_copy(sharing), lent=offer)
     store.save(sharing.paths, copy)

@@ -48,7 +48,7 @@ Assignment = dict[str, tuple[str, ...]]
 
 def answer_heartbeat(
     sharing: SharingState, batch: Batch, member: MemberRow, beat: RecordHeartbeat, now: UnixSeconds
-) -> wire.TargetOffer | None:
+) -> wire.AlertTargetLoan | None:
     """On the active primary, return the targets that a member should hold, or None for none."""
     status = beat.reporter
     before = sharing.candidates.get(member.member_id)
@@ -62,12 +62,12 @@ def answer_heartbeat(
     if not is_able:
         return None
     if not _can_decide(sharing):  # it must not withdraw them just because it is locked
-        return wire.TargetOffer(status.digest) if status.digest else None
+        return wire.AlertTargetLoan(status.digest) if status.digest else None
     kinds = sharing.ledger.list_reporters().get(member.member_id)
     if not kinds or _find_obstacle(sharing):
         return None
     offer = _build_offer(sharing, (kind for kind in kinds if kind in _list_usable(sharing, member)))
-    return wire.TargetOffer(offer.digest) if offer.digest == status.digest else offer
+    return wire.AlertTargetLoan(offer.digest) if offer.digest == status.digest else offer
 
 
 def _recover_history(
@@ -236,7 +236,7 @@ def _has_current_targets(sharing: SharingState, member_id: str) -> bool:
     return seen.digest == _build_offer(sharing, _list_usable(sharing, member)).digest
 
 
-def _build_offer(sharing: SharingState, kinds: Iterable[str]) -> wire.TargetOffer:
+def _build_offer(sharing: SharingState, kinds: Iterable[str]) -> wire.AlertTargetLoan:
     contents = [_get_content(sharing, feature) for feature in ("notify", *kinds)]
     targets = wire.LentTargets(
         {k.removeprefix(_SECTION): v for c in contents for k, v in c.as_settings().items()},
@@ -247,7 +247,7 @@ def _build_offer(sharing: SharingState, kinds: Iterable[str]) -> wire.TargetOffe
     # With a plain hash, whoever sees the digest could test guesses of a secret.
     key = next(iter(apply.get_local_copy(sharing).keys), b"")
     digest = hmac.digest(key, msgspec.msgpack.encode(targets, order="sorted"), "sha256")
-    return wire.TargetOffer(digest.hex()[:DIGEST_LENGTH], targets)
+    return wire.AlertTargetLoan(digest.hex()[:DIGEST_LENGTH], targets)
 
 
 @handler(by=Service.CONSOLE, reads=True, forward=True)

@@ -20,7 +20,7 @@ from broker.server.authority.keys.vault import write_key_slot_secret
 from broker.server.rules.pki import seal_format
 from broker.wire.base import RedactedRepr
 from broker.wire.journal.records.settings import SettingsShared, SettingValue
-from broker.wire.monitoring.reporters import TargetOffer
+from broker.wire.monitoring.reporters import AlertTargetLoan
 
 PURPOSE = "shared settings"
 KEYS_MAX = 4
@@ -51,7 +51,7 @@ class LocalCopy(RedactedRepr, msgspec.Struct, frozen=True):
 
     keys: tuple[bytes, ...] = ()
     features: dict[str, Content] = {}
-    lent: TargetOffer | None = None
+    lent: AlertTargetLoan | None = None
 
 
 def derive_key(mesh_id: str, wrapping_key: bytes) -> bytes:

@@ -67,7 +67,7 @@ def get_policy(broker: InProcessBroker) -> PolicyView:
 def renew_member_certificate(
     broker: InProcessBroker, host: str, issued: IssuedCertificateChain
 ) -> IssuedCertificateChain:
-    request = RenewCallerCertificate(peer_from_certificate(issued, host), make_csr(host))
+    request = RenewCallerCertificate(peer=peer_from_certificate(issued, host), csr=make_csr(host))
     return broker.ask(Service.GATEWAY, request, RenewalAnswer).issued
 
 

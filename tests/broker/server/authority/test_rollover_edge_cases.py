@@ -199,7 +199,7 @@ def test_renewal_retried_after_ca_switch_returns_originally_issued_chain(
     start_rollover(mesh)
     pi, csr = mesh["pi"], make_csr("pi")
     mesh.run(20_000)
-    request = RenewCallerCertificate(pi.peer, csr)
+    request = RenewCallerCertificate(peer=pi.peer, csr=csr)
     first = mesh["atlas"].ask(Service.GATEWAY, request, RenewalAnswer).issued
     mesh.idle.add("pi")
     mesh.finish()

@@ -279,7 +279,9 @@ def test_recovery_kit_resets_passphrase_and_opens_root_key_after_rollover(
 
 def test_new_ca_key_is_denied_to_members_and_pending_standbys(mesh: RolloverMesh) -> None:
     _, new = start_rollover(mesh)
-    ask = FetchCAKey(mesh["pi"].peer, key_transfer.generate_ephemeral_key_pair().public, new)
+    ask = FetchCAKey(
+        peer=mesh["pi"].peer, public_key=key_transfer.generate_ephemeral_key_pair().public, pin=new
+    )
     with pytest.raises(ConflictError, check=has_reason(Reason.STANDBY_NOT_NOMINATED)):
         mesh["atlas"].ask(Service.GATEWAY, ask, EncryptedCAKeyPackage)
     mesh["atlas"].ask(Service.CONSOLE, NominateStandby("pi", "ann"), Ack)
@@ -331,7 +333,7 @@ def test_standby_rejects_the_new_ca_key_until_it_has_replicated_the_switch(
     plan = borea.ask(Service.ROSTER_SYNC, GetRosterSyncPlan(), RosterSyncPlan)
     assert (plan.errand, plan.pin) == ("accept", new)
     mesh.finish()
-    ask = FetchCAKey(borea.peer, plan.public_key, plan.pin, plan.proof)
+    ask = FetchCAKey(peer=borea.peer, public_key=plan.public_key, pin=plan.pin, proof=plan.proof)
     package = atlas.ask(Service.GATEWAY, ask, EncryptedCAKeyPackage)
     with pytest.raises(KeyRejectedError, match="has not replicated the switch"):
         borea.ask(Service.ROSTER_SYNC, InstallCAKey("atlas", package), Ack)
@@ -349,7 +351,7 @@ def test_standby_that_renews_during_the_key_transfer_fetches_the_key_again(
     ca_dir = borea.broker.paths.authority
     (ca_dir.parent / f"{ca_dir.name}.aside-{new[:16]}").rename(ca_dir.parent / "lost")
     plan = borea.ask(Service.ROSTER_SYNC, GetRosterSyncPlan(), RosterSyncPlan)
-    ask = FetchCAKey(borea.peer, plan.public_key, plan.pin, plan.proof)
+    ask = FetchCAKey(peer=borea.peer, public_key=plan.public_key, pin=plan.pin, proof=plan.proof)
     package = atlas.ask(Service.GATEWAY, ask, EncryptedCAKeyPackage)
     borea.ask(Service.CONSOLE, ForceRenewal("ann"), Ack)
     assert mesh.renew(borea)

@@ -129,14 +129,14 @@ class AttackerWithStolenDisk:
             lines.append(UnreplicatedJournalEntry(number, secrets.token_hex(32), row))
         page = pack_unreplicated_entries(UnreplicatedEntryBatch(tuple(lines)))
         proof = sign_with_machine_key(self.own, self.mesh_id, "adopt", page)
-        ask = MergeUnreplicatedEntries(peer, page, proof)
+        ask = MergeUnreplicatedEntries(peer=peer, page=page, proof=proof)
         return self.mesh.primary().ask(Service.GATEWAY, ask, MergeUnreplicatedEntriesReply)
 
     def fetch_ca_key(self, peer: AuthenticatedPeer, pin: str) -> EncryptedCAKeyPackage:
         """Request the key of the CA with this pin."""
         public = key_transfer.generate_ephemeral_key_pair(pin).public
         proof = sign_with_machine_key(self.own, self.mesh_id, "accept", public, pin.encode())
-        ask = FetchCAKey(peer, public, pin, proof)
+        ask = FetchCAKey(peer=peer, public_key=public, pin=pin, proof=proof)
         return self.mesh.primary().ask(Service.GATEWAY, ask, EncryptedCAKeyPackage)
 
 
@@ -236,7 +236,7 @@ def test_new_ca_does_not_renew_a_certificate_that_a_revoked_standby_issued(
     attacker.submit_forged_journal_entries(attacker.borea, row)
     revoke_stolen_standby(mesh)
     renewed = mesh["atlas"].ask(
-        Service.GATEWAY, RenewCallerCertificate(pi, make_csr("pi")), RenewalAnswer
+        Service.GATEWAY, RenewCallerCertificate(peer=pi, csr=make_csr("pi")), RenewalAnswer
     )
     pi = peer_from_certificate(renewed.issued, "pi")
     start_rollover(mesh)
@@ -247,7 +247,7 @@ def test_new_ca_does_not_renew_a_certificate_that_a_revoked_standby_issued(
         NotAMemberError, match="issued by borea, which has since been revoked"
     ) as error:
         mesh["atlas"].ask(
-            Service.GATEWAY, RenewCallerCertificate(pi, make_csr("pi")), RenewalAnswer
+            Service.GATEWAY, RenewCallerCertificate(peer=pi, csr=make_csr("pi")), RenewalAnswer
         )
     assert "invite create pi --rejoin" in error.value.hint
     mesh.idle.clear()
@@ -269,7 +269,7 @@ def test_member_possibly_impersonated_by_revoked_standby_cannot_become_standby(
     attacker.submit_forged_journal_entries(attacker.borea, row)
     atlas.ask(Service.CONSOLE, NominateStandby("pi", "ann"), Ack)
     public = key_transfer.generate_ephemeral_key_pair().public
-    ask = FetchCAKey(pi, public, holder_key=derive_machine_public_key(attacker.own))
+    ask = FetchCAKey(peer=pi, public_key=public, holder_key=derive_machine_public_key(attacker.own))
     atlas.ask(Service.GATEWAY, ask, EncryptedCAKeyPackage)
     atlas.ask(Service.GATEWAY, ReportStandbyReady(pi), Ack)
     revoke_stolen_standby(mesh)
@@ -349,7 +349,9 @@ def test_standby_with_changed_machine_key_must_be_nominated_again(mesh: Rollover
     assert get_roster_machine_key(mesh, "cedar") != read_machine_key_from_disk(cedar)
     with pytest.raises(BadCredentialError) as error:
         mesh.primary().ask(
-            Service.GATEWAY, FetchCAKey(cedar.peer, b"k" * 32, new), EncryptedCAKeyPackage
+            Service.GATEWAY,
+            FetchCAKey(peer=cedar.peer, public_key=b"k" * 32, pin=new),
+            EncryptedCAKeyPackage,
         )
     assert "certmesh standby remove cedar" in error.value.hint
     mesh.primary().ask(Service.CONSOLE, RemoveStandby("cedar", "ann"), Ack)
@@ -423,7 +425,10 @@ def test_key_request_without_valid_machine_key_proof_is_rejected(mesh: RolloverM
     _, new = start_rollover(mesh)
     for proof in (b"", b"x" * 64):
         ask = FetchCAKey(
-            mesh["cedar"].peer, key_transfer.generate_ephemeral_key_pair(new).public, new, proof
+            peer=mesh["cedar"].peer,
+            public_key=key_transfer.generate_ephemeral_key_pair(new).public,
+            pin=new,
+            proof=proof,
         )
         with pytest.raises(MeshError, match="machine key"):
             mesh["atlas"].ask(Service.GATEWAY, ask, EncryptedCAKeyPackage)

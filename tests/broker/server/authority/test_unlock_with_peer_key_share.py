@@ -90,7 +90,7 @@ def fetch_key_share_from_peer(
     mesh: InProcessMesh, owner: str, peer: str, slot_id: str
 ) -> KeyShareReply:
     """Request a key share from `peer`, authenticated as `owner`."""
-    request = FetchKeyShare(mesh[owner].peer, slot_id)
+    request = FetchKeyShare(peer=mesh[owner].peer, slot_id=slot_id)
     return mesh[peer].ask(Service.GATEWAY, request, KeyShareReply)
 
 
@@ -184,7 +184,11 @@ def test_key_share_is_bound_to_the_member_id_and_not_the_host_name(mesh: InProce
     with pytest.raises(NotAMemberError, check=has_reason(Reason.KEY_SHARE_OTHER_MEMBER)):
         fetch_key_share_from_peer(mesh, "atlas", "cedar", slot_id)
     with pytest.raises(ConflictError, match="belongs to another host"):
-        cedar.ask(Service.GATEWAY, StoreKeyShare(mesh["atlas"].peer, slot_id, SHARE), Ack)
+        cedar.ask(
+            Service.GATEWAY,
+            StoreKeyShare(peer=mesh["atlas"].peer, slot_id=slot_id, half=SHARE),
+            Ack,
+        )
 
 
 def test_rate_limit_on_fetching_key_share_survives_peer_restart(mesh: InProcessMesh) -> None:
@@ -272,7 +276,7 @@ def test_crash_while_adding_peer_slot_leaves_no_slot_and_allows_retry(
         )
         finish_background_job(atlas.broker)
         plan = atlas.ask(Service.ROSTER_SYNC, GetKeyShareTransferPlan(), KeyShareTransferPlan)
-        keep = StoreKeyShare(atlas.peer, plan.slot_id, plan.half)
+        keep = StoreKeyShare(peer=atlas.peer, slot_id=plan.slot_id, half=plan.half)
         mesh["cedar"].ask(Service.GATEWAY, keep, Ack)
         atlas.restart()
         assert "peer" not in key_slot_kinds(atlas.broker)

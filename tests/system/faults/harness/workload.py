@@ -19,9 +19,13 @@ from broker.wire.console_api import (
 )
 from broker.wire.hosts.enrollment import JoinAnswer
 from broker.wire.hosts.invite import decode_invite
-from broker.wire.hosts.renewal import RenewalAnswer
+from broker.wire.hosts.renewal import (
+    RenewalAnswer,
+    RenewCertificateBody,
+    ReportInstalledCertificateBody,
+)
 from broker.wire.hosts.roster import HeartbeatAnswer, HeartbeatBody, RevocationAnswer
-from broker.wire.mesh_api import JoinBody, RenewCertificateBody, ReportInstalledCertificateBody
+from broker.wire.mesh_api import JoinBody
 from tests.system.faults.harness.client import (
     Client,
     KeyAndCSR,

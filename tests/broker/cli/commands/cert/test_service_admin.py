@@ -18,7 +18,9 @@ OLD, NEW = "db.home.arpa", "sql.home.arpa"
 
 
 def issue(mesh, *names):
-    request = IssueServiceCertificate("db", make_csr("db"), mesh["nas"].peer, names=names)
+    request = IssueServiceCertificate(
+        label="db", csr=make_csr("db"), peer=mesh["nas"].peer, names=names
+    )
     return mesh.primary().ask(Service.GATEWAY, request, RenewalAnswer).issued
 
 

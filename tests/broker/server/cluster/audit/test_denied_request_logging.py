@@ -85,7 +85,9 @@ def test_unsolicited_ca_key_request_is_recorded(make_mesh: MakeMesh) -> None:
     mesh = make_mesh("birch")
     with pytest.raises(MeshError):
         mesh["atlas"].ask(
-            Service.GATEWAY, FetchCAKey(mesh["birch"].peer, b"k" * 32), EncryptedCAKeyPackage
+            Service.GATEWAY,
+            FetchCAKey(peer=mesh["birch"].peer, public_key=b"k" * 32),
+            EncryptedCAKeyPackage,
         )
     assert read_denied_actions(mesh) == [("birch", "accept-key")]
 
@@ -95,7 +97,7 @@ def test_rejected_renewal_is_recorded(make_mesh: MakeMesh) -> None:
     with pytest.raises(MeshError):
         mesh["atlas"].ask(
             Service.GATEWAY,
-            RenewCallerCertificate(mesh["birch"].peer, make_csr("cedar")),
+            RenewCallerCertificate(peer=mesh["birch"].peer, csr=make_csr("cedar")),
             RenewalAnswer,
         )
     assert read_denied_actions(mesh) == [("birch", "renew-as-peer")]
@@ -124,13 +126,17 @@ def test_denied_member_requests_add_at_most_one_journal_entry_per_second(
     for host in ("birch", "cedar"):
         with pytest.raises(MeshError):
             mesh["atlas"].ask(
-                Service.GATEWAY, FetchCAKey(mesh[host].peer, b"k" * 32), EncryptedCAKeyPackage
+                Service.GATEWAY,
+                FetchCAKey(peer=mesh[host].peer, public_key=b"k" * 32),
+                EncryptedCAKeyPackage,
             )
     assert read_denied_actions(mesh) == [("birch", "accept-key")]
     mesh.run(1_500)
     with pytest.raises(MeshError):
         mesh["atlas"].ask(
-            Service.GATEWAY, FetchCAKey(mesh["cedar"].peer, b"k" * 32), EncryptedCAKeyPackage
+            Service.GATEWAY,
+            FetchCAKey(peer=mesh["cedar"].peer, public_key=b"k" * 32),
+            EncryptedCAKeyPackage,
         )
     assert read_denied_actions(mesh) == [("birch", "accept-key"), ("cedar", "accept-key")]
 

@@ -56,7 +56,7 @@ def report_deployment_state(
     primary.wait(STEP_S)
     before = primary.broker.ledger.head.sequence
     request = ReportInstalledCertificate(
-        nas.serial, state, detail, peer_from_certificate(nas, "nas")
+        nas.serial, state, detail, peer=peer_from_certificate(nas, "nas")
     )
     primary.broker.send(primary.gateway, request, Ack)
     return primary.broker.ledger.head.sequence - before
@@ -102,7 +102,9 @@ def test_member_sending_constantly_changing_reports_cannot_flood_journal(
         send_heartbeat(
             primary_harness, nas, states[number % 3], f"10.0.{number >> 8}.{number & 255}"
         )
-        request = RenewCallerCertificate(peer_from_certificate(nas, "nas"), make_csr("cedar"))
+        request = RenewCallerCertificate(
+            peer=peer_from_certificate(nas, "nas"), csr=make_csr("cedar")
+        )
         anonymous = make_join_request("a/b", b"", totp_code="123456", source="10.0.0.9")
         for asked, kind in ((request, RenewalAnswer), (anonymous, JoinAnswer)):
             with pytest.raises(MeshError):

@@ -123,7 +123,7 @@ def add_device(mesh, label="phone"):
 
 
 def renew(mesh, host):
-    request = RenewCallerCertificate(mesh[host].peer, make_csr(host))
+    request = RenewCallerCertificate(peer=mesh[host].peer, csr=make_csr(host))
     answer = mesh.primary().ask(Service.GATEWAY, request, RenewalAnswer)
     mesh.install_and_report_certificate(mesh[host], answer.issued)
 

@@ -194,7 +194,7 @@ def test_stopped_standby_is_offline_at_once(servers: InProcessMesh) -> None:
 
 def test_announcement_that_arrives_after_the_return_is_ignored(servers: InProcessMesh) -> None:
     shut_down(servers, "birch")
-    late = KeyHolderProbe(servers["birch"].peer, get_role_report(servers, "birch"))
+    late = KeyHolderProbe(peer=servers["birch"].peer, claim=get_role_report(servers, "birch"))
     servers["birch"].restart()
     servers.run(2_000)
     servers.partition("atlas", "birch")

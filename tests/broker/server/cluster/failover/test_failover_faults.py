@@ -233,7 +233,9 @@ def test_withdrawing_a_standby_nomination_leaves_the_member_without_the_ca_key(
     plan = cedar.ask(Service.ROSTER_SYNC, GetRosterSyncPlan(), RosterSyncPlan)
     assert plan.errand == "accept"
     package = atlas.ask(
-        Service.GATEWAY, FetchCAKey(cedar.peer, plan.public_key), EncryptedCAKeyPackage
+        Service.GATEWAY,
+        FetchCAKey(peer=cedar.peer, public_key=plan.public_key),
+        EncryptedCAKeyPackage,
     )
     cedar.ask(Service.ROSTER_SYNC, InstallCAKey("atlas", package), Ack)
     atlas.ask(Service.CONSOLE, RemoveStandby("cedar", "ann"), Ack)
@@ -251,7 +253,9 @@ def test_nominated_standby_that_crashes_after_reporting_ready_still_becomes_stan
     mesh.send_heartbeats(cedar)
     plan = cedar.ask(Service.ROSTER_SYNC, GetRosterSyncPlan(), RosterSyncPlan)
     package = atlas.ask(
-        Service.GATEWAY, FetchCAKey(cedar.peer, plan.public_key), EncryptedCAKeyPackage
+        Service.GATEWAY,
+        FetchCAKey(peer=cedar.peer, public_key=plan.public_key),
+        EncryptedCAKeyPackage,
     )
     cedar.ask(Service.ROSTER_SYNC, InstallCAKey("atlas", package), Ack)
     atlas.ask(Service.GATEWAY, ReportStandbyReady(cedar.peer), Ack)
@@ -292,7 +296,7 @@ def test_new_primary_keeps_a_revocation_it_knows_only_from_the_trust_bundle(
     atlas.ask(Service.CONSOLE, RevokeMember("cedar", "stolen", "ann"), RevocationAnswer)
     mesh._fetch_trust_bundle(birch, birch.broker.subsystems.node.get_remote_primary_endpoint())  # type: ignore[arg-type]  # atlas leads
     stop_primary_and_await_failover(mesh)
-    request = RenewCallerCertificate(mesh["cedar"].peer, make_csr("cedar"))
+    request = RenewCallerCertificate(peer=mesh["cedar"].peer, csr=make_csr("cedar"))
     with pytest.raises(RevokedError):
         birch.ask(Service.GATEWAY, request, RenewalAnswer)
     assert "member.revoked" in get_journal_event_names(mesh, "birch")
@@ -456,7 +460,7 @@ def test_member_keeps_rejecting_a_revoked_ca_key_holder_that_a_newer_bundle_omit
     assert view.bundle is not None
     assert dune.serial not in view.bundle.revoked_serials
     with pytest.raises(RevokedError):
-        mesh["cedar"].ask(Service.GATEWAY, StartRekey(dune, 2), Ack)
+        mesh["cedar"].ask(Service.GATEWAY, StartRekey(peer=dune, term=2), Ack)
 
 
 def test_primary_that_lost_journal_entries_starts_a_new_term_and_recovers_them(

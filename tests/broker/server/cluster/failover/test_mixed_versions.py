@@ -67,7 +67,7 @@ def test_standby_rejects_an_unknown_record_kind_with_upgrade_hint_and_keeps_runn
     before = birch.broker.ledger.head
     _append_raw_journal_entry(mesh, {"kind": "weather.changed", "to": "rain"}, known=False)
     plan = birch.ask(Service.ROSTER_SYNC, GetRosterSyncPlan(), RosterSyncPlan)
-    read = ReadJournal(birch.peer, plan.locator, 0)
+    read = ReadJournal(peer=birch.peer, locator=plan.locator, wait_ms=0)
     page = mesh["atlas"].ask(Service.GATEWAY, read, JournalPageReply).page
     for _ in range(3):
         with pytest.raises(UnknownKindError, match=r"weather\.changed.* newer release") as caught:

@@ -225,7 +225,7 @@ def test_rebuilt_ca_accepts_the_one_certificate_that_a_member_got_from_the_old_m
     def renew_at_old_machine():
         mesh.clock.advance(600_000)
         mesh.run(1_000)
-        request = RenewCallerCertificate(birch.peer, make_csr("birch"))
+        request = RenewCallerCertificate(peer=birch.peer, csr=make_csr("birch"))
         issued = mesh[OLD].ask(Service.GATEWAY, request, RenewalAnswer).issued
         return peer_from_certificate(issued, "birch")
 
@@ -241,7 +241,7 @@ def test_rebuilt_ca_accepts_the_one_certificate_that_a_member_got_from_the_old_m
 
 
 def offer(node, bundle):
-    return node.ask(Service.GATEWAY, OfferTrustBundle(bundle, "10.1.0.66"), TrustBundleReply)
+    return node.ask(Service.GATEWAY, OfferTrustBundle(bundle, source="10.1.0.66"), TrustBundleReply)
 
 
 def get_bundle(node):

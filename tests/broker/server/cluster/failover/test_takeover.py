@@ -124,7 +124,7 @@ def test_standby_counts_a_member_with_an_unreplicated_certificate_as_a_reachable
     renew_without_replication(mesh, "cedar")
     stop_primary_and_await_failover(mesh)
     mesh.run(8_000)
-    renewal = RenewCallerCertificate(cedar.peer, make_csr("cedar"))
+    renewal = RenewCallerCertificate(peer=cedar.peer, csr=make_csr("cedar"))
     with pytest.raises(NotAMemberError, match="known host"):
         birch.ask(Service.GATEWAY, renewal, RenewalAnswer)
     invite = CreateInvite("ab" * 32, "cedar", (), 3600, "ann", rejoin=True)
@@ -228,7 +228,9 @@ def test_standby_does_not_count_a_revoked_member_as_a_reachable_peer(
 def renew_without_replication(mesh: InProcessMesh, host: str) -> None:
     """Renew a member on the primary without replicating the journal entry to any standby."""
     answer = mesh["atlas"].ask(
-        Service.GATEWAY, RenewCallerCertificate(mesh[host].peer, make_csr(host)), RenewalAnswer
+        Service.GATEWAY,
+        RenewCallerCertificate(peer=mesh[host].peer, csr=make_csr(host)),
+        RenewalAnswer,
     )
     assert answer.issued is not None
     mesh[host].peer = peer_from_certificate(answer.issued, host)
@@ -336,7 +338,7 @@ def test_role_report_on_behalf_of_another_host_is_rejected(mesh: InProcessMesh) 
     with pytest.raises(NotAMemberError, match="claims to be"):
         mesh["atlas"].ask(
             Service.GATEWAY,
-            KeyHolderProbe(mesh["birch"].peer, claim, SignedStatementGossip()),
+            KeyHolderProbe(peer=mesh["birch"].peer, claim=claim, gossip=SignedStatementGossip()),
             HelloAnswer,
         )
     assert mesh.primary().host == "atlas"
@@ -348,7 +350,7 @@ def test_role_report_from_plain_member_cannot_demote_primary(mesh: InProcessMesh
     with pytest.raises(NotAMemberError):
         mesh["atlas"].ask(
             Service.GATEWAY,
-            KeyHolderProbe(mesh["cedar"].peer, claim, SignedStatementGossip()),
+            KeyHolderProbe(peer=mesh["cedar"].peer, claim=claim, gossip=SignedStatementGossip()),
             HelloAnswer,
         )
     assert mesh.primary().host == "atlas"

@@ -46,7 +46,7 @@ LOSSES = ["failover", "restore"]
 
 
 def renew_service(mesh):
-    request = IssueServiceCertificate("wiki", make_csr("wiki"), mesh["cedar"].peer)
+    request = IssueServiceCertificate(label="wiki", csr=make_csr("wiki"), peer=mesh["cedar"].peer)
     issued = mesh["atlas"].ask(Service.GATEWAY, request, RenewalAnswer).issued
     served = DeploymentReport("wiki", "served", serial=issued.serial, not_after=issued.not_after)
     mesh["cedar"].deployments = (served,)
@@ -61,7 +61,7 @@ def report(mesh, **changes):
 
 
 def renew_host(mesh):
-    request = RenewCallerCertificate(mesh["cedar"].peer, make_csr("cedar"))
+    request = RenewCallerCertificate(peer=mesh["cedar"].peer, csr=make_csr("cedar"))
     issued = mesh["atlas"].ask(Service.GATEWAY, request, RenewalAnswer).issued
     mesh["cedar"].peer = peer_from_certificate(issued, "cedar")
     return issued.serial
@@ -168,7 +168,7 @@ def test_new_grant_does_not_turn_a_client_into_a_server_by_default(make_mesh):
 def test_lost_certificate_is_revoked_when_its_host_gives_it_up(make_mesh, leaves):
     mesh, primary, serial = lose(make_mesh, "failover", renew_service)
     peer = mesh["cedar"].peer
-    request = LeaveMesh(peer) if leaves else ReleaseService("wiki", peer=peer, serial=serial)
+    request = LeaveMesh(peer) if leaves else ReleaseService(label="wiki", peer=peer, serial=serial)
     reply = primary.ask(Service.GATEWAY, request, Reply)
     assert is_on_crl(primary, serial)
     assert leaves or not reply.is_serial_unknown

@@ -73,7 +73,7 @@ def test_member_rejects_rekey_from_stale_term(mesh: InProcessMesh) -> None:
     stop_primary_and_await_failover(mesh)
     mesh.run(2_000)
     with pytest.raises(StaleTermError):
-        mesh["cedar"].ask(Service.GATEWAY, StartRekey(mesh["atlas"].peer, 1), Ack)
+        mesh["cedar"].ask(Service.GATEWAY, StartRekey(peer=mesh["atlas"].peer, term=1), Ack)
 
 
 @pytest.mark.long

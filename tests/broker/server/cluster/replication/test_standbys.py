@@ -77,7 +77,7 @@ def test_standby_keeps_role_across_sync_and_restart(mesh: InProcessMesh) -> None
 
 
 def test_only_nominated_member_can_fetch_ca_key(mesh: InProcessMesh) -> None:
-    ask = FetchCAKey(mesh["cedar"].peer, bytes(31) + b"\x09")
+    ask = FetchCAKey(peer=mesh["cedar"].peer, public_key=bytes(31) + b"\x09")
     with pytest.raises(ConflictError, check=has_reason(Reason.STANDBY_NOT_NOMINATED)):
         mesh["atlas"].ask(Service.GATEWAY, ask, EncryptedCAKeyPackage)
 
@@ -96,7 +96,11 @@ def test_nominated_member_cannot_fetch_ca_key_after_revocation(mesh: InProcessMe
     atlas.ask(Service.CONSOLE, NominateStandby("cedar", "ann"), Ack)
     atlas.ask(Service.CONSOLE, RevokeMember("cedar", "lost", "ann"), RevocationAnswer)
     with pytest.raises(RevokedError):
-        atlas.ask(Service.GATEWAY, FetchCAKey(mesh["cedar"].peer, bytes(32)), EncryptedCAKeyPackage)
+        atlas.ask(
+            Service.GATEWAY,
+            FetchCAKey(peer=mesh["cedar"].peer, public_key=bytes(32)),
+            EncryptedCAKeyPackage,
+        )
 
 
 @pytest.mark.long
@@ -110,7 +114,7 @@ def test_removed_standby_loses_role_and_key(mesh: InProcessMesh) -> None:
 
 def test_probe_of_a_plain_member_is_not_an_authentication_failure(mesh: InProcessMesh) -> None:
     claim = get_role_report(mesh, "atlas")
-    probe = KeyHolderProbe(mesh["atlas"].peer, claim, SignedStatementGossip())
+    probe = KeyHolderProbe(peer=mesh["atlas"].peer, claim=claim, gossip=SignedStatementGossip())
     with pytest.raises(ConflictError):
         mesh["cedar"].ask(Service.GATEWAY, probe, HelloAnswer)
 
@@ -122,7 +126,11 @@ def test_standby_does_not_journal_rejected_requests(mesh: InProcessMesh) -> None
     with pytest.raises(NotAMemberError):
         mesh["birch"].ask(
             Service.GATEWAY,
-            KeyHolderProbe(unknown_peer, get_role_report(mesh, "birch"), SignedStatementGossip()),
+            KeyHolderProbe(
+                peer=unknown_peer,
+                claim=get_role_report(mesh, "birch"),
+                gossip=SignedStatementGossip(),
+            ),
             HelloAnswer,
         )
     assert mesh["birch"].broker.ledger.head == before
@@ -139,14 +147,16 @@ def test_lagging_standby_refers_unknown_certificate_to_primary(mesh: InProcessMe
 
 def test_only_ca_key_holders_can_read_the_journal(mesh: InProcessMesh) -> None:
     with pytest.raises(NotAMemberError, match="key holder"):
-        mesh["atlas"].ask(Service.GATEWAY, ReadJournal(mesh["cedar"].peer, ()), JournalPageReply)
+        mesh["atlas"].ask(
+            Service.GATEWAY, ReadJournal(peer=mesh["cedar"].peer, locator=()), JournalPageReply
+        )
 
 
 def test_commit_answers_pending_long_poll_of_standby(mesh: InProcessMesh) -> None:
     atlas, birch = mesh["atlas"].broker, mesh["birch"].broker
     plan = birch.ask(Service.ROSTER_SYNC, GetRosterSyncPlan(), RosterSyncPlan)
     identity = atlas.register_worker(Service.GATEWAY)
-    poll = ReadJournal(mesh["birch"].peer, plan.locator, 2_000)
+    poll = ReadJournal(peer=mesh["birch"].peer, locator=plan.locator, wait_ms=2_000)
     assert atlas.dispatch_request_batch([(identity, poll, b"p" * 16)]) == []
     console = atlas.register_worker(Service.CONSOLE)
     revoke = RevokeMember("cedar", "lost", "ann")

@@ -53,16 +53,24 @@ def test_primary_accepts_relayed_acme_requests_only_from_ca_key_holders(
     with pytest.raises(NotPrimaryError):
         birch.ask(Service.ACME, new_account, ACMEAccount)
     made = atlas.ask(
-        Service.GATEWAY, HandleRelayedACMERequest(birch.peer, new_account), RelayedACMEReply
+        Service.GATEWAY,
+        HandleRelayedACMERequest(peer=birch.peer, question=new_account),
+        RelayedACMEReply,
     ).answer
     assert isinstance(made, ACMEAccount)
     request = PlaceACMEOrder(make_account_signer(key), (WEB,), "10.0.0.9")
     placed = atlas.ask(
-        Service.GATEWAY, HandleRelayedACMERequest(birch.peer, request), RelayedACMEReply
+        Service.GATEWAY,
+        HandleRelayedACMERequest(peer=birch.peer, question=request),
+        RelayedACMEReply,
     ).answer
     assert isinstance(placed, ACMEOrderView)
     with pytest.raises(NotAMemberError):
-        atlas.ask(Service.GATEWAY, HandleRelayedACMERequest(cedar.peer, request), RelayedACMEReply)
+        atlas.ask(
+            Service.GATEWAY,
+            HandleRelayedACMERequest(peer=cedar.peer, question=request),
+            RelayedACMEReply,
+        )
 
 
 class FakeBroker:

@@ -151,7 +151,7 @@ class HostNameChecker:
         except (NameNotAllowedError, ConflictError):
             return None
         key, csr = make_key_and_csr(host)
-        renewal = RenewCallerCertificate(member.peer, csr)
+        renewal = RenewCallerCertificate(peer=member.peer, csr=csr)
         return self._authenticate_by_tls_handshake(
             host, key, self.broker.ask(Service.GATEWAY, renewal, RenewalAnswer).issued
         )
@@ -231,7 +231,7 @@ def get_subject_alt_names(issued: IssuedCertificateChain) -> list[str]:
 
 def renew_member_certificate(mesh: InProcessMesh, member: str, host: str) -> IssuedCertificateChain:
     """Renew a member's certificate with a CSR for `host`."""
-    request = RenewCallerCertificate(mesh[member].peer, make_csr(host))
+    request = RenewCallerCertificate(peer=mesh[member].peer, csr=make_csr(host))
     return mesh["atlas"].ask(Service.GATEWAY, request, RenewalAnswer).issued
 
 

@@ -114,7 +114,7 @@ def test_inventory_lists_every_holder_kind_with_its_renewal_method(
     order_certificate(BrokerACMEAccountClient(primary, invited))
     grant = AuthorizeServiceCertificate("wiki", ("wiki.home.arpa",), None, "cedar", "ann")
     primary.ask(Service.CONSOLE, grant, GuestView)
-    service = IssueServiceCertificate("wiki", make_csr("wiki"), pair["cedar"].peer)
+    service = IssueServiceCertificate(label="wiki", csr=make_csr("wiki"), peer=pair["cedar"].peer)
     primary.ask(Service.GATEWAY, service, RenewalAnswer)
     revoke(primary, UNKNOWN_SERIAL)
 
@@ -263,7 +263,9 @@ def test_key_compromise_revokes_all_certificates_for_the_key_and_blocks_new_issu
     invite = CreateInvite(hashlib.sha256(b"secret").hexdigest(), "dune", (), 3600, "ann")
     primary.ask(Service.CONSOLE, invite, InviteView)
     join = make_join_request("dune", make_csr("dune", key=key), invite_secret="secret")
-    service = IssueServiceCertificate("wiki", make_csr("wiki", key=key), pair["cedar"].peer)
+    service = IssueServiceCertificate(
+        label="wiki", csr=make_csr("wiki", key=key), peer=pair["cedar"].peer
+    )
     for request, reply in ((join, JoinAnswer), (service, RenewalAnswer)):
         with pytest.raises(CSRRejectedError, match="compromised"):
             primary.ask(Service.GATEWAY, request, reply)

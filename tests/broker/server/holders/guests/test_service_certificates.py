@@ -49,7 +49,7 @@ def request_service_certificate(
     mesh: InProcessMesh, host: str, label: str = "wiki"
 ) -> x509.Certificate:
     """Request the service certificate through the gateway, as the member's renewal worker does."""
-    request = IssueServiceCertificate(label, make_csr(label), mesh[host].peer)
+    request = IssueServiceCertificate(label=label, csr=make_csr(label), peer=mesh[host].peer)
     answer = mesh.primary().ask(Service.GATEWAY, request, RenewalAnswer)
     return x509.load_der_x509_certificate(answer.issued.leaf)
 
@@ -96,7 +96,10 @@ def test_primary_service_certificate_cannot_be_requested_by_gateway(
 ) -> None:
     """The network-facing gateway must not be able to obtain the primary's service certificates."""
     grant_service_certificate(three_node_mesh, "", WIKI)
-    request, atlas = IssueServiceCertificate("wiki", make_csr("wiki")), three_node_mesh.primary()
+    request, atlas = (
+        IssueServiceCertificate(label="wiki", csr=make_csr("wiki")),
+        three_node_mesh.primary(),
+    )
     assert atlas.ask(Service.RENEWAL, request, RenewalAnswer).issued.serial
     with pytest.raises(MalformedMessageError):
         atlas.ask(Service.GATEWAY, request, RenewalAnswer)
@@ -128,7 +131,13 @@ def test_conditional_service_certificate_renewal_succeeds_only_after_its_names_c
     atlas, peer = three_node_mesh["atlas"], three_node_mesh["birch"].peer
     grant_service_certificate(three_node_mesh, "birch", WIKI)
     serial = f"{request_service_certificate(three_node_mesh, 'birch').serial_number:x}"
-    request = IssueServiceCertificate("wiki", make_csr("wiki"), peer, True, serial)
+    request = IssueServiceCertificate(
+        label="wiki",
+        csr=make_csr("wiki"),
+        peer=peer,
+        dns_common_name=True,
+        unless_names_match=serial,
+    )
     with pytest.raises(RenewalNotDueError):
         atlas.ask(Service.GATEWAY, request, RenewalAnswer)
     atlas.ask(Service.CONSOLE, ChangeGuestNames("wiki", ("docs.home.arpa",), (), "ann"), GuestView)
@@ -182,6 +191,8 @@ def test_service_follows_the_policy_until_a_lifetime_is_chosen(make_mesh: MakeMe
         mesh.primary().ask(Service.CONSOLE, grant, GuestView)
         change = SetPolicy(PolicyPatch(leaf_lifetime_s=policy_days * day_s), "ann")
         mesh.primary().ask(Service.CONSOLE, change, PolicyView)
-        request = IssueServiceCertificate("wiki", make_csr("wiki"), mesh["birch"].peer)
+        request = IssueServiceCertificate(
+            label="wiki", csr=make_csr("wiki"), peer=mesh["birch"].peer
+        )
         issued = mesh.primary().ask(Service.GATEWAY, request, RenewalAnswer).issued
         assert (issued.not_after - issued.not_before) // day_s == expected

@@ -74,7 +74,7 @@ def ask(
 ) -> tuple[str, ...]:
     """Request a certificate as birch's renewal worker does, and return its names."""
     request = IssueServiceCertificate(
-        label, make_csr(label), mesh["birch"].peer, names=names, use=use
+        label=label, csr=make_csr(label), peer=mesh["birch"].peer, names=names, use=use
     )
     answer = mesh.primary().ask(Service.GATEWAY, request, RenewalAnswer)
     return get_sans(x509.load_der_x509_certificate(answer.issued.leaf))
@@ -153,7 +153,7 @@ def test_obsolete_request_cannot_be_approved(pair: InProcessMesh, event: str) ->
     elif event == "old names":
         ask(pair, WIKI)
     elif event == "removed":
-        release = ReleaseService("wiki", peer=pair["birch"].peer, requests_only=True)
+        release = ReleaseService(label="wiki", peer=pair["birch"].peer, requests_only=True)
         pair["atlas"].ask(Service.GATEWAY, release, ServiceReleased)
         assert ask(pair) == (WIKI,)
     else:

@@ -39,7 +39,9 @@ def grant(ca, host, *names, label="web", share=False, use=None):
 
 
 def renew(mesh, host, *names, label="web"):
-    request = wire.IssueServiceCertificate(label, make_csr(label), mesh[host].peer, names=names)
+    request = wire.IssueServiceCertificate(
+        label=label, csr=make_csr(label), peer=mesh[host].peer, names=names
+    )
     issued = mesh.primary().ask(Service.GATEWAY, request, RenewalAnswer).issued
     leaf = x509.load_der_x509_certificate(issued.leaf)
     assert f"CN={label}," in leaf.subject.rfc4514_string()
@@ -47,7 +49,7 @@ def renew(mesh, host, *names, label="web"):
 
 
 def release(mesh, host, *names, label="web"):
-    request = wire.ReleaseService(label, names, mesh[host].peer)
+    request = wire.ReleaseService(label=label, names=names, peer=mesh[host].peer)
     return mesh.primary().ask(Service.GATEWAY, request, wire.ServiceReleased).changed
 
 

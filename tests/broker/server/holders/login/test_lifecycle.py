@@ -83,9 +83,11 @@ def test_only_a_key_holder_can_relay_a_sign_in_and_its_token_stays_used(
     request = make_ssh_request()
     with pytest.raises(NotAMemberError):
         atlas.ask(
-            Service.GATEWAY, HandleRelayedACMERequest(mesh["cedar"].peer, request), RelayedACMEReply
+            Service.GATEWAY,
+            HandleRelayedACMERequest(peer=mesh["cedar"].peer, question=request),
+            RelayedACMEReply,
         )
-    relayed = HandleRelayedACMERequest(mesh["birch"].peer, request)
+    relayed = HandleRelayedACMERequest(peer=mesh["birch"].peer, question=request)
     assert atlas.ask(Service.GATEWAY, relayed, RelayedACMEReply).answer.certificate
     mesh.run(2_000)
     stop_primary_and_await_failover(mesh)

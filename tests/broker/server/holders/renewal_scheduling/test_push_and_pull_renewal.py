@@ -179,9 +179,9 @@ def test_renewal_with_previously_certified_key_is_rejected(broker: InProcessBrok
     peer = peer_from_certificate(enroll_member_by_invite(broker, "nas"), "nas")
     old, fresh = make_csr("nas"), make_csr("nas")
     for csr in (old, fresh):
-        broker.ask(Service.GATEWAY, RenewCallerCertificate(peer, csr), RenewalAnswer)
+        broker.ask(Service.GATEWAY, RenewCallerCertificate(peer=peer, csr=csr), RenewalAnswer)
     with pytest.raises(CSRRejectedError, check=has_reason(Reason.CSR_KEY_REUSED)):
-        broker.ask(Service.GATEWAY, RenewCallerCertificate(peer, old), RenewalAnswer)
+        broker.ask(Service.GATEWAY, RenewCallerCertificate(peer=peer, csr=old), RenewalAnswer)
 
 
 def test_work_lease_allows_only_one_certificate(broker: InProcessBroker) -> None:
@@ -286,14 +286,18 @@ def test_member_cannot_request_renewal_while_ca_is_renewing_it(broker: InProcess
     peer = peer_from_certificate(enroll_member_by_invite(broker, "nas"), "nas")
     request_work_lease(broker, broker.register_worker(Service.RENEWAL))
     with pytest.raises(RenewalInProgressError):
-        broker.ask(Service.GATEWAY, RenewCallerCertificate(peer, make_csr("nas")), RenewalAnswer)
+        broker.ask(
+            Service.GATEWAY, RenewCallerCertificate(peer=peer, csr=make_csr("nas")), RenewalAnswer
+        )
 
 
 def test_member_cannot_renew_under_another_name(broker: InProcessBroker) -> None:
     peer = peer_from_certificate(enroll_member_by_invite(broker, "nas"), "nas")
     enroll_member_by_invite(broker, "pi")
     with pytest.raises(CSRRejectedError):
-        broker.ask(Service.GATEWAY, RenewCallerCertificate(peer, make_csr("pi")), RenewalAnswer)
+        broker.ask(
+            Service.GATEWAY, RenewCallerCertificate(peer=peer, csr=make_csr("pi")), RenewalAnswer
+        )
 
 
 def test_member_can_report_only_serials_issued_to_it(broker: InProcessBroker) -> None:
@@ -301,10 +305,12 @@ def test_member_can_report_only_serials_issued_to_it(broker: InProcessBroker) ->
     nas, other = enroll_member_by_invite(broker, "nas"), enroll_member_by_invite(broker, "pi")
     peer = peer_from_certificate(nas, "nas")
     for serial in (other.serial, "ff"):
-        report = ReportInstalledCertificate(serial, "served", "", peer)
+        report = ReportInstalledCertificate(serial, "served", "", peer=peer)
         with pytest.raises(NotFoundError):
             broker.ask(Service.GATEWAY, report, Ack)
-    broker.ask(Service.GATEWAY, ReportInstalledCertificate(nas.serial, "served", "", peer), Ack)
+    broker.ask(
+        Service.GATEWAY, ReportInstalledCertificate(nas.serial, "served", "", peer=peer), Ack
+    )
     member = broker.ledger.member_by_host("nas")
     assert member is not None
     assert member.served == "served"
@@ -317,7 +323,7 @@ def test_revoked_member_is_rejected_on_next_request(broker: InProcessBroker) -> 
     revoke = RevokeMember("nas", "lost", "root")
     answer = broker.ask(Service.CONSOLE, revoke, RevocationAnswer)
     assert answer.serials == (peer.serial,)
-    for request in (WhoAmI(peer), RenewCallerCertificate(peer, make_csr("nas"))):
+    for request in (WhoAmI(peer), RenewCallerCertificate(peer=peer, csr=make_csr("nas"))):
         with pytest.raises(RevokedError):
             broker.ask(Service.GATEWAY, request, WhoAmIAnswer)
     broker.crash()
@@ -360,7 +366,10 @@ def test_known_serial_with_wrong_fingerprint_is_rejected(broker: InProcessBroker
 
 def test_only_ca_key_holders_may_start_a_renewal_on_a_member(broker: InProcessBroker) -> None:
     peer = peer_from_certificate(enroll_member_by_invite(broker, "nas"), "nas")
-    for request in (StartRekey(peer, 1), StartCertificateInstall(peer, b"x", b"y", 1)):
+    for request in (
+        StartRekey(peer=peer, term=1),
+        StartCertificateInstall(peer=peer, leaf=b"x", issuing=b"y", term=1),
+    ):
         with pytest.raises(NotAMemberError):
             broker.ask(Service.GATEWAY, request, RekeyCSRReply)
 
@@ -380,7 +389,9 @@ def test_member_answers_a_ca_initiated_renewal_only_after_its_worker_finishes(
         broker.register_worker(Service.RENEWAL),
     )
     request_id = secrets.token_bytes(16)
-    assert broker.dispatch_request_batch([(gateway, StartRekey(peer, 1), request_id)]) == []
+    assert (
+        broker.dispatch_request_batch([(gateway, StartRekey(peer=peer, term=1), request_id)]) == []
+    )
     granted = request_work_lease(broker, worker).lease
     assert granted is not None
     done = CompleteWork(granted.lease_id, RekeyResult(b"csr"))
@@ -389,7 +400,13 @@ def test_member_answers_a_ca_initiated_renewal_only_after_its_worker_finishes(
     assert answers[request_id] == RekeyCSRReply(b"csr")
     request_id = secrets.token_bytes(16)
     broker.dispatch_request_batch(
-        [(gateway, StartCertificateInstall(peer, b"leaf", b"issuing", 1), request_id)]
+        [
+            (
+                gateway,
+                StartCertificateInstall(peer=peer, leaf=b"leaf", issuing=b"issuing", term=1),
+                request_id,
+            )
+        ]
     )
     granted = request_work_lease(broker, worker).lease
     assert granted is not None

@@ -189,7 +189,9 @@ def test_renewal_after_expiry_with_a_swapped_csr_is_rejected(
 ) -> None:
     suspend_simulator.sleep(LIFETIME_S + 600)
     good = enrolled_host.request()
-    swapped = RenewExpiredCertificate(good.leaf, make_csr("nas"), good.signature, good.source)
+    swapped = RenewExpiredCertificate(
+        good.leaf, make_csr("nas"), good.signature, source=good.source
+    )
     with pytest.raises(BadCredentialError):
         renew_expired_certificate(broker, swapped)
 
@@ -226,7 +228,7 @@ def test_renewal_after_expiry_with_a_garbage_certificate_is_rejected(
     good = enrolled_host.request()
     with pytest.raises(NotAMemberError, match="not a certificate of this mesh"):
         renew_expired_certificate(
-            broker, RenewExpiredCertificate(leaf, good.csr, good.signature, good.source)
+            broker, RenewExpiredCertificate(leaf, good.csr, good.signature, source=good.source)
         )
 
 
@@ -347,7 +349,7 @@ def test_expired_certificate_still_in_use_can_renew_although_newer_ones_were_iss
         enrolled_host.issued.serial,
         "failed",
         "hook",
-        peer_from_certificate(enrolled_host.issued, "nas"),
+        peer=peer_from_certificate(enrolled_host.issued, "nas"),
     )
     for _ in range(3):
         suspend_simulator.sleep(900)
@@ -375,7 +377,7 @@ def test_superseded_certificate_cannot_renew_after_expiry(
             enrolled_host.issued.serial,
             "served",
             "",
-            peer_from_certificate(enrolled_host.issued, "nas"),
+            peer=peer_from_certificate(enrolled_host.issued, "nas"),
         )
         broker.ask(Service.GATEWAY, report, Ack)
     suspend_simulator.sleep(900)

@@ -246,7 +246,9 @@ def test_former_primary_redirects_renewal_of_an_expired_certificate_to_the_new_p
     broker = mesh["atlas"].broker
     with pytest.raises(NotPrimaryError) as refused:
         broker.ask(
-            Service.GATEWAY, RenewExpiredCertificate(b"", b"", b"", "127.0.0.3"), RenewalAnswer
+            Service.GATEWAY,
+            RenewExpiredCertificate(b"", b"", b"", source="127.0.0.3"),
+            RenewalAnswer,
         )
     assert "birch" in refused.value.hint
     mesh.clock.advance(60_000)

@@ -323,7 +323,7 @@ def test_member_throttles_its_own_renewal_attempts_after_a_ca_initiated_renewal(
     assert subsystems.node.membership is not None
     until, atlas = UnixSeconds(int(mesh.clock.wall()) + 1000), subsystems.node.membership.member_id
     peer = AuthenticatedPeer("ab", "atlas", "ff", until, member_id=atlas)
-    mesh.broker.dispatch_request_batch([(mesh.gateway, StartRekey(peer, 1), b"r" * 16)])
+    mesh.broker.dispatch_request_batch([(mesh.gateway, StartRekey(peer=peer, term=1), b"r" * 16)])
     assert isinstance(mesh.require_work_lease().item, GenerateKeyAndCSR)
     with pytest.raises(ThrottledError):
         mesh.broker.ask(Service.CONSOLE, ForceRenewal("root"), Ack)

@@ -105,8 +105,10 @@ def get_delegation_rejection_detail(
     """Assert that `elm` rejects rekey and install requests alike, and return the error."""
     errors = set()
     for request in (
-        StartRekey(mesh[host].peer, term, mandate),
-        StartCertificateInstall(mesh[host].peer, b"leaf", b"issuing", term, mandate),
+        StartRekey(peer=mesh[host].peer, term=term, mandate=mandate),
+        StartCertificateInstall(
+            peer=mesh[host].peer, leaf=b"leaf", issuing=b"issuing", term=term, mandate=mandate
+        ),
     ):
         with pytest.raises(MeshError) as refused:
             mesh["elm"].ask(Service.GATEWAY, request, ErrorReply)
@@ -122,8 +124,10 @@ def assert_delegation_accepted(
     """Assert that `elm` accepts rekey and install requests from `cedar` with this mandate."""
     elm = mesh["elm"].broker
     identity = elm.register_worker(Service.GATEWAY)
-    rekey = StartRekey(mesh["cedar"].peer, term, mandate)
-    install = StartCertificateInstall(mesh["cedar"].peer, b"leaf", b"issuing", term, mandate)
+    rekey = StartRekey(peer=mesh["cedar"].peer, term=term, mandate=mandate)
+    install = StartCertificateInstall(
+        peer=mesh["cedar"].peer, leaf=b"leaf", issuing=b"issuing", term=term, mandate=mandate
+    )
     assert (
         elm.dispatch_request_batch([(identity, rekey, b"1" * 16), (identity, install, b"2" * 16)])
         == []
@@ -255,7 +259,11 @@ def test_renewal_delegation_from_an_earlier_term_is_rejected(make_mesh: MakeMesh
     stop_primary_and_await_failover(mesh)
     mesh.run(2_000)
     with pytest.raises(StaleTermError):
-        mesh["elm"].ask(Service.GATEWAY, StartRekey(mesh["cedar"].peer, 99, mandate), ErrorReply)
+        mesh["elm"].ask(
+            Service.GATEWAY,
+            StartRekey(peer=mesh["cedar"].peer, term=99, mandate=mandate),
+            ErrorReply,
+        )
 
 
 @pytest.mark.long
@@ -269,7 +277,9 @@ def test_revoked_host_is_rejected_despite_a_valid_renewal_delegation(
     mesh_due_for_renewal.run(4_000)
     with pytest.raises(RevokedError):
         mesh_due_for_renewal["elm"].ask(
-            Service.GATEWAY, StartRekey(mesh_due_for_renewal["cedar"].peer, 1, mandate), ErrorReply
+            Service.GATEWAY,
+            StartRekey(peer=mesh_due_for_renewal["cedar"].peer, term=1, mandate=mandate),
+            ErrorReply,
         )
 
 
@@ -279,7 +289,9 @@ def test_host_with_expired_certificate_is_rejected_despite_a_renewal_delegation(
     mandate = make_signed_delegation(mesh_due_for_renewal)
     peer = replace(mesh_due_for_renewal["cedar"].peer, not_after=UnixSeconds(wall_clock_s() - 1))
     with pytest.raises(NotAMemberError, match="certificate of cedar has expired"):
-        mesh_due_for_renewal["elm"].ask(Service.GATEWAY, StartRekey(peer, 1, mandate), ErrorReply)
+        mesh_due_for_renewal["elm"].ask(
+            Service.GATEWAY, StartRekey(peer=peer, term=1, mandate=mandate), ErrorReply
+        )
 
 
 def test_rejected_renewal_delegation_is_audited_on_the_primary(
@@ -288,7 +300,9 @@ def test_rejected_renewal_delegation_is_audited_on_the_primary(
     forged = make_signed_delegation(mesh_due_for_renewal, agent="oak")
     with pytest.raises(ForbiddenError):
         mesh_due_for_renewal["atlas"].ask(
-            Service.GATEWAY, StartRekey(mesh_due_for_renewal["cedar"].peer, 1, forged), ErrorReply
+            Service.GATEWAY,
+            StartRekey(peer=mesh_due_for_renewal["cedar"].peer, term=1, mandate=forged),
+            ErrorReply,
         )
     rows = mesh_due_for_renewal["atlas"].broker.ledger.list_audit_rows(0, 1000)
     assert "auth.failed" in [row.event for row in rows]

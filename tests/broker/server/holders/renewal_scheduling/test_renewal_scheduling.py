@@ -157,7 +157,9 @@ def test_renewal_failure_from_a_lost_reply_clears_when_member_reports_the_new_se
     mesh.fail(lease, "the answer was lost")
     mesh.broker.send(
         mesh.gateway,
-        ReportInstalledCertificate(issued.serial, "served", "", peer_from_certificate(nas, "nas")),
+        ReportInstalledCertificate(
+            issued.serial, "served", "", peer=peer_from_certificate(nas, "nas")
+        ),
         Ack,
     )
     member = mesh.broker.ledger.member_by_host("nas")
@@ -175,7 +177,9 @@ def test_member_reports_cannot_change_its_due_date(mesh: RenewalHarness) -> None
         mesh.broker.send(mesh.gateway, lie, HeartbeatAnswer)
         mesh.wait(3)
     for serial in (other.serial, "ff"):
-        report = ReportInstalledCertificate(serial, "served", "", peer_from_certificate(nas, "nas"))
+        report = ReportInstalledCertificate(
+            serial, "served", "", peer=peer_from_certificate(nas, "nas")
+        )
         with pytest.raises(NotFoundError):
             mesh.broker.send(mesh.gateway, report, Ack)
     ((_, due), _) = mesh.broker.ledger.members_due_for_renewal(wall_clock_s() + 10**6, 10)

@@ -63,7 +63,9 @@ def revoke_former_serial(cluster: Cluster, host: EnrolledHost) -> None:
     broker = cluster.primary().broker
     issued = renew_over_mutual_tls(broker, host)
     peer = peer_from_certificate(issued, host.host)
-    broker.ask(Service.GATEWAY, ReportInstalledCertificate(issued.serial, "served", "", peer), Ack)
+    broker.ask(
+        Service.GATEWAY, ReportInstalledCertificate(issued.serial, "served", "", peer=peer), Ack
+    )
     host.pending_key = generate_p256_key()
     revoke_serial(cluster, host)
     assert broker.ledger.member_by_host(host.host) is not None
@@ -201,7 +203,7 @@ def test_ca_shows_that_it_refuses_a_host_from_an_old_disk_image(cluster, laptop)
     for _ in range(3):
         laptop.install_certificate(renew_over_mutual_tls(broker, laptop))
         peer = peer_from_certificate(laptop.issued, "laptop")
-        report = ReportInstalledCertificate(laptop.issued.serial, "served", "", peer)
+        report = ReportInstalledCertificate(laptop.issued.serial, "served", "", peer=peer)
         broker.ask(Service.GATEWAY, report, Ack)
         cluster.clock.advance(3_600_000)
         cluster.settle()

@@ -76,7 +76,7 @@ def renew_and_return_previous_identity(
 ) -> AuthenticatedPeer:
     """Renew the node's certificate and switch to it. Return the previous peer identity."""
     before = node.peer
-    request = RenewCallerCertificate(before, make_csr(node.host))
+    request = RenewCallerCertificate(peer=before, csr=make_csr(node.host))
     issued = mesh["atlas"].ask(Service.GATEWAY, request, RenewalAnswer).issued
     node.peer = peer_from_certificate(issued, node.host)
     live = node.broker.paths.certificates / node.host / "live" / "cert.pem"
@@ -89,7 +89,7 @@ def report_certificate_deployment(
     mesh: InProcessMesh, node: InProcessNode, state: ServedState = "served"
 ) -> None:
     """Report the deployment state, as the renewal worker does after its probe."""
-    report = ReportInstalledCertificate(node.peer.serial, state, "", node.peer)
+    report = ReportInstalledCertificate(node.peer.serial, state, "", peer=node.peer)
     mesh["atlas"].ask(Service.GATEWAY, report, Ack)
 
 
@@ -101,7 +101,7 @@ def test_old_certificate_whose_name_now_belongs_to_a_standby_cannot_read_the_jou
     assert old.host == "nas"
     who = mesh_with_replaced_host["atlas"].ask(Service.GATEWAY, WhoAmI(old), WhoAmIAnswer)
     assert (who.host, who.role) == ("nas-old", "member")
-    for asked in (ReadJournal(old, ()), MergeUnreplicatedEntries(old, b"")):
+    for asked in (ReadJournal(peer=old, locator=()), MergeUnreplicatedEntries(peer=old, page=b"")):
         with pytest.raises(NotAMemberError, check=has_reason(Reason.PEER_NOT_KEY_HOLDER)):
             mesh_with_replaced_host["atlas"].ask(Service.GATEWAY, asked, Reply)
 
@@ -114,7 +114,7 @@ def test_ca_key_holder_is_recognized_by_a_certificate_that_has_its_former_name(
     plan = mesh_with_replaced_host["nas"].ask(
         Service.ROSTER_SYNC, GetRosterSyncPlan(), RosterSyncPlan
     )
-    asked = ReadJournal(nas, plan.locator)
+    asked = ReadJournal(peer=nas, locator=plan.locator)
     mesh_with_replaced_host["atlas"].ask(Service.GATEWAY, asked, JournalPageReply)
 
 
@@ -126,7 +126,7 @@ def test_old_certificate_whose_name_now_belongs_to_the_primary_gets_no_ca_privil
     mesh_with_replaced_host.run(3_000)
     old = mesh_with_replaced_host["nas-old"].peer
     for host in ("nas", "cedar"):
-        for asked in (FetchKeyShare(old, "ab" * 8), StartRekey(old, 9)):
+        for asked in (FetchKeyShare(peer=old, slot_id="ab" * 8), StartRekey(peer=old, term=9)):
             with pytest.raises(NotAMemberError, check=has_reason(Reason.PEER_NOT_KEY_HOLDER)):
                 mesh_with_replaced_host[host].ask(Service.GATEWAY, asked, Reply)
 

@@ -138,7 +138,7 @@ def test_renamed_member_renews_immediately_using_old_certificate(mesh: InProcess
     assert (certs / "oak" / "live" / "cert.pem").read_bytes() == (
         certs / "cedar" / "live" / "cert.pem"
     ).read_bytes()
-    request = RenewCallerCertificate(cedar.peer, make_csr("oak"))
+    request = RenewCallerCertificate(peer=cedar.peer, csr=make_csr("oak"))
     issued = mesh["atlas"].ask(Service.GATEWAY, request, RenewalAnswer).issued
     assert get_certificate_dns_names(issued.leaf) == ["oak.home.internal", "oak.local"]
     who = mesh["atlas"].ask(Service.GATEWAY, WhoAmI(cedar.peer), WhoAmIAnswer)
@@ -219,7 +219,7 @@ def test_san_change_triggers_ca_initiated_renewal_even_for_a_self_renewing_membe
     mesh: InProcessMesh,
 ) -> None:
     mesh.run(70_000)
-    request = RenewCallerCertificate(mesh["cedar"].peer, make_csr("cedar"))
+    request = RenewCallerCertificate(peer=mesh["cedar"].peer, csr=make_csr("cedar"))
     mesh["atlas"].ask(Service.GATEWAY, request, RenewalAnswer)
     mesh.run(70_000)  # a host is attempted at most once a minute
     assert mesh["atlas"].ask(Service.RENEWAL, LeaseWork(), LeaseWorkReply).lease is None
@@ -494,7 +494,7 @@ def test_start_links_the_names_of_a_renamed_host_after_a_copy_without_symlinks(
 ) -> None:
     cedar, root = mesh["cedar"], mesh["cedar"].broker.paths.certificates
     for host in ("birch", "cedar"):  # the first stands for an earlier membership
-        request = RenewCallerCertificate(mesh[host].peer, make_csr(host))
+        request = RenewCallerCertificate(peer=mesh[host].peer, csr=make_csr(host))
         mesh.clock.advance(61_000)
         mesh.run(10_000)
         issued = mesh["atlas"].ask(Service.GATEWAY, request, RenewalAnswer).issued

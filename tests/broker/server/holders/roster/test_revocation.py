@@ -144,7 +144,7 @@ def make_member_requests(
         (msgspec.structs.replace(beat, peer=peer), HeartbeatAnswer),
         (WhoAmI(peer), WhoAmIAnswer),
         (GetTrustBundle(0, peer), TrustBundleReply),
-        (RenewCallerCertificate(peer, make_csr(peer.host)), RenewalAnswer),
+        (RenewCallerCertificate(peer=peer, csr=make_csr(peer.host)), RenewalAnswer),
     ]
 
 
@@ -170,7 +170,7 @@ def test_member_rejects_revoked_peer_once_it_has_the_bundle(four_node_mesh: InPr
     with pytest.raises(RevokedError):
         four_node_mesh["birch"].ask(Service.GATEWAY, GetTrustBundle(0, dune), TrustBundleReply)
     with pytest.raises(RevokedError):
-        four_node_mesh["birch"].ask(Service.GATEWAY, StartRekey(dune, 1), Ack)
+        four_node_mesh["birch"].ask(Service.GATEWAY, StartRekey(peer=dune, term=1), Ack)
     four_node_mesh["birch"].restart()
     with pytest.raises(RevokedError):
         four_node_mesh["birch"].ask(Service.GATEWAY, GetTrustBundle(0, dune), TrustBundleReply)

@@ -214,7 +214,7 @@ def test_member_cannot_block_or_revoke_the_key_of_another_host(
     mesh = make_mesh("cedar", "nas")
     atlas, key, router = mesh["atlas"], Ed25519PrivateKey.generate(), make_ssh_public_key()
     copied = prove_key(atlas, "nas", key)
-    request = CertifySSHHost(copied.public_key, "", mesh["cedar"].peer, (copied,))
+    request = CertifySSHHost(copied.public_key, "", peer=mesh["cedar"].peer, proofs=(copied,))
     claim = atlas.ask(Service.GATEWAY, request, SSHHostCertificate).certificate
     genuine = certify_own_keys(mesh, "nas", key)
     certify_host(mesh, "cedar", router)

@@ -64,7 +64,7 @@ def report(node, *reports):
 def deploy_wiki(mesh):
     grant = AuthorizeServiceCertificate("wiki", ("wiki.home.arpa",), None, "birch", "ann")
     mesh["atlas"].ask(Service.CONSOLE, grant, Reply)
-    request = IssueServiceCertificate("wiki", make_csr("wiki"), mesh["birch"].peer)
+    request = IssueServiceCertificate(label="wiki", csr=make_csr("wiki"), peer=mesh["birch"].peer)
     issued = mesh["atlas"].ask(Service.GATEWAY, request, Reply).issued
     entry = DeploymentReport("wiki", "installed", serial=issued.serial, not_after=issued.not_after)
     report(mesh["birch"], entry)
@@ -183,7 +183,7 @@ def test_member_does_not_take_a_wrong_clock_of_the_ca_for_its_removal(mesh, monk
 def test_key_holder_is_rejected_as_expired_only_by_a_trusted_clock(mesh):
     mesh.nominate_standby("birch")
     mesh.run(6_000)
-    probe = KeyHolderProbe(mesh["birch"].peer, get_role_report(mesh, "birch"))
+    probe = KeyHolderProbe(peer=mesh["birch"].peer, claim=get_role_report(mesh, "birch"))
     expired = replace(probe, peer=replace(probe.peer, not_after=wall_clock_s() - 1))
     with pytest.raises(NotAMemberError):
         mesh["atlas"].ask(Service.GATEWAY, expired, Reply)

@@ -50,7 +50,7 @@ def deploy(mesh, host, use=None):
     """Deploy a ten-day certificate."""
     grant = AuthorizeServiceCertificate("wiki", ("wiki.home.arpa",), use, host, "ann")
     mesh["atlas"].ask(Service.CONSOLE, replace(grant, lifetime_s=10 * DAY_S), Reply)
-    request = IssueServiceCertificate("wiki", make_csr("wiki"), mesh[host].peer)
+    request = IssueServiceCertificate(label="wiki", csr=make_csr("wiki"), peer=mesh[host].peer)
     issued = mesh["atlas"].ask(Service.GATEWAY, request, Reply).issued
     entry = DeploymentReport("wiki", "installed", serial=issued.serial, not_after=issued.not_after)
     report(mesh, host, entry)

@@ -73,7 +73,7 @@ def test_member_claiming_to_be_primary_is_not_sent_alerts(home: Path) -> None:
         advance_clock_and_check_alerts(mesh, DUE_MS)
         simulate_hook_failure(mesh, "atlas")
         claim = msgspec.structs.replace(get_role_report(mesh, "atlas"), host="nas")
-        hello = KeyHolderProbe(mesh["nas"].peer, claim, SignedStatementGossip())
+        hello = KeyHolderProbe(peer=mesh["nas"].peer, claim=claim, gossip=SignedStatementGossip())
         answer = mesh["atlas"].ask(Service.GATEWAY, hello, HelloAnswer)
         assert (answer.claim.host, answer.unreached, answer.known) == ("atlas", "", None)
 

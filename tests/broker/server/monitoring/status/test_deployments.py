@@ -495,7 +495,7 @@ def test_removing_a_service_closes_its_alert(mesh: InProcessMesh, *, revokes: bo
 def release(mesh: InProcessMesh) -> None:
     """Do the CA's part of `cert remove wiki --revoke` on nas."""
     mesh.primary().ask(
-        Service.GATEWAY, ReleaseService("wiki", peer=mesh["nas"].peer), ServiceReleased
+        Service.GATEWAY, ReleaseService(label="wiki", peer=mesh["nas"].peer), ServiceReleased
     )
 
 
@@ -740,7 +740,7 @@ def test_rejoined_host_is_told_the_grant_that_its_service_had(mesh: InProcessMes
     issue(mesh)
     mesh.join("nas", 9, rejoin=True)
     for host, name in (("nas", "wiki.home.arpa"), ("birch", "NAME")):
-        request = IssueServiceCertificate("wiki", make_csr("wiki"), mesh[host].peer)
+        request = IssueServiceCertificate(label="wiki", csr=make_csr("wiki"), peer=mesh[host].peer)
         with pytest.raises(NotFoundError) as raised:
             mesh["atlas"].ask(Service.GATEWAY, request, RenewalAnswer)
         assert f"certmesh cert grant wiki --to {host} --name {name};" in raised.value.hint

@@ -1,0 +1,1 @@
+"""The HTTPS routes between nodes. The gateway serves them, and every caller names one."""
