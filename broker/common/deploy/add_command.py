@@ -15,6 +15,8 @@ def list_words(entered: ServiceDescription, names: Sequence[str] = ()) -> list[s
         *(entered.source.options if entered.source else ()),
         *_value("--from-ca", entered.source.ca if entered.source else ""),
         *_repeat("--name", entered.source.names if entered.source else names),
+        *_value("--backend", entered.backend),
+        *_repeat("--network", entered.networks),
         *_value("--use", entered.use or ""),
         *_value("--to", entered.place),
         *_value("--user", entered.user),

@@ -5,7 +5,7 @@ The command writes `LABEL.json`, which has the fields of a `ServiceDescription` 
 """
 
 from pathlib import Path
-from typing import NamedTuple, Self
+from typing import Annotated, NamedTuple, Self
 
 import msgspec
 
@@ -16,7 +16,7 @@ from broker.wire import released_wording
 from broker.wire.certificates.deployments import DeploymentReport
 from broker.wire.certificates.guests import GuestUse, KeyType
 from broker.wire.hostname import is_dns_name
-from broker.wire.hosts.replacement import ServiceSetup
+from broker.wire.hosts.replacement import NETWORKS_MAX, ServiceSetup
 from broker.wire.ids import Count, Host, Text
 from broker.wire.json_files import decode_json
 
@@ -28,6 +28,9 @@ SOURCE_KEYS_DIR = "source-keys"
 """Where a node that has no root helper keeps the keys of a service's source."""
 PROBE_WAIT_MS = 10_000
 HOOK_TIMEOUT_MS = 30_000
+BACKEND_PATTERN = r"(\[[0-9a-f:.]{2,45}\]|[a-z0-9_][a-z0-9_.-]{0,252}):[1-9][0-9]{0,4}"
+"""HOST:PORT. The name of a container may have an underscore."""
+_Backend = Annotated[str, msgspec.Meta(pattern=rf"^({BACKEND_PATTERN})?$(?!\n)")]
 
 
 class ServiceDescription(msgspec.Struct, frozen=True):
@@ -65,6 +68,9 @@ class ServiceDescription(msgspec.Struct, frozen=True):
         require_crl_test: The sites, as PORT or NAME:PORT, that must refuse revoked clients.
         probe_interval_ms: The time between routine probes, or 0 for the default.
         source: See `Destination`.
+        backend: The HOST:PORT of the application, if `cert add` has written a proxy's site for it.
+            With `container`, that is an address in the container's network.
+        networks: The networks that the site admits, `any`, or none for the mesh's.
     """
 
     label: Host
@@ -93,6 +99,8 @@ class ServiceDescription(msgspec.Struct, frozen=True):
     probe_interval_ms: Count = 0
     require_crl_test: tuple[Text, ...] = ()
     source: Source | None = None
+    backend: _Backend = ""
+    networks: Annotated[tuple[Text, ...], msgspec.Meta(max_length=NETWORKS_MAX)] = ()
 
     @classmethod
     def start(cls, label: str) -> Self:
@@ -128,6 +136,11 @@ class ServiceDescription(msgspec.Struct, frozen=True):
     @property
     def units(self) -> tuple[str, ...]:
         return self.destination.units
+
+    @property
+    def has_proxy_in_container(self) -> bool:
+        """Whether only a container can resolve and reach `backend`."""
+        return bool(self.backend and self.container)
 
     @property
     def has_reload(self) -> bool:
@@ -180,6 +193,8 @@ class ServiceDescription(msgspec.Struct, frozen=True):
             container=entered.container,
             probe_interval_ms=self.probe_interval_ms,
             require_crl_test=self.require_crl_test,
+            backend=self.backend,
+            networks=self.networks,
         )
 
 
@@ -229,6 +244,8 @@ class SavedService(NamedTuple):
 
     def encode(self) -> bytes:
         fields = msgspec.to_builtins(self.config) | msgspec.to_builtins(self.request)
+        if not self.config.backend:
+            del fields["backend"], fields["networks"]
         if self.config.source:
             return msgspec.json.encode([[fields]] if self.config.source.roots else [fields])
         del fields["source"], fields["takes_source"]

@@ -9,6 +9,7 @@ from broker.wire import ids
 from broker.wire.base import Body
 
 REQUIRED_SITES_MAX = 16
+NETWORKS_MAX = 32
 _Word = Annotated[str, Meta(max_length=256)]
 
 
@@ -33,6 +34,8 @@ class ServiceSetup(Body, frozen=True, omit_defaults=True):
     container: ids.Text = ""
     probe_interval_ms: ids.Count = 0
     require_crl_test: Annotated[tuple[ids.Text, ...], Meta(max_length=REQUIRED_SITES_MAX)] = ()
+    backend: ids.Text = ""
+    networks: Annotated[tuple[ids.Text, ...], Meta(max_length=NETWORKS_MAX)] = ()
 
 
 class ReplacementStep(Body, frozen=True):

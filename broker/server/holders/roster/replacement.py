@@ -302,6 +302,8 @@ def describe_options(report: DeploymentReport, setup: ServiceSetup) -> ServiceDe
         probes=report.probes,
         probe_interval_ms=setup.probe_interval_ms,
         require_crl_test=setup.require_crl_test,
+        backend=setup.backend,
+        networks=setup.networks,
     )
 
 
