@@ -16,8 +16,13 @@ _FIRST = "0.1.0"
 
 
 def identify(reported: str, fact_level: int) -> str:
-    """Return a host's release. Those that report none each have their own fact level."""
-    return reported or _BY_FACT_LEVEL.get(min(fact_level, max(_BY_FACT_LEVEL)), _FIRST)
+    """Return a host's release. Those that report none each have their own fact level.
+
+    It is unknown if an older release stored the heartbeat of a newer one, and kept only the level.
+    """
+    if reported or fact_level > max(_BY_FACT_LEVEL):
+        return reported
+    return _BY_FACT_LEVEL.get(fact_level, _FIRST)
 
 
 def is_before(release: str, other: str) -> bool:

@@ -10,7 +10,7 @@ from broker.common.duration import format_age, format_due_in, format_duration, f
 from broker.wire.hosts.roster import MembersView
 from broker.wire.node import MemberListEntry
 
-HEADINGS = ("HOST", "ROLE", "STATE", "CERTIFICATE", "RENEWS IN", "IN USE", "LAST SEEN")
+HEADINGS = ("HOST", "ROLE", "STATE", "CERTIFICATE", "RENEWS", "IN USE", "SEEN")
 PAGE_SIZE = 500
 
 
@@ -57,12 +57,14 @@ def print_member_table(screen: Screen, members: tuple[MemberListEntry, ...], now
 def print_member_table_with_releases(
     screen: Screen, members: tuple[MemberListEntry, ...], now: int
 ) -> None:
-    rows = [(*_format_member_row(m, now), _format_release(m, "behind")) for m in members]
+    rows = [(*_format_member_row(m, now), _format_release(m, "*")) for m in members]
     screen.print_table((*HEADINGS, "RELEASE"), rows)
+    if any(member.is_behind for member in members):
+        screen.line("* behind the primary")
 
 
 def _format_release(member: MemberListEntry, mark: str) -> str:
-    return f"{member.release}, {mark}" if member.is_behind else member.release or "-"
+    return f"{member.release}{mark}" if member.is_behind else member.release or "-"
 
 
 def _format_member_row(member: MemberListEntry, now: int) -> tuple[str, ...]:
@@ -98,7 +100,7 @@ def build_member_detail_rows(member: MemberListEntry, now: int) -> list[tuple[st
         ("address", member.address or "-"),
         ("joined", "-" if member.joined_at is None else format_rfc3339(member.joined_at)),
         ("last seen", format_age(member.last_seen_at, now)),
-        ("release", _format_release(member, "behind the primary")),
+        ("release", _format_release(member, ", behind the primary")),
         ("certificate", _format_cert_deployment_state(member)),
         ("reported", _describe_served_certificate(member, now)),
         ("validity", _describe_ca_outage_tolerance(member, now)),

@@ -45,6 +45,10 @@ def test_releases_are_compared_by_number(release, other, expected):
     assert releases.is_before(release, other) == expected
 
 
+def test_newer_host_whose_heartbeat_an_older_primary_stored_is_unknown():
+    assert releases.identify("", REPORTERS_LEVEL + 1) == ""
+
+
 def test_member_reports_its_release(next_release, real_mesh, certmesh):
     real_mesh.run(60_000)
     members = certmesh("host", "list", "--json").body["members"]
@@ -60,7 +64,8 @@ def test_older_host_is_marked_without_a_problem(next_release, real_mesh, certmes
     real_mesh.run(6_000)
     assert certmesh("status", "--json").body["problems"] == []
     assert list_releases(real_mesh["atlas"])["nas"] == (release, True)
-    assert f"{release}, behind" in certmesh("host", "list").out
+    assert f"{release}*" in (table := certmesh("host", "list").out)
+    assert max(map(len, table.splitlines())) <= 72  # leaves room for longer names
     assert f"{release}, behind" in certmesh("host", "show", "nas").out
 
     del real_mesh.levels["nas"]

@@ -36,9 +36,9 @@ this host   atlas  primary   certificate valid for 29 d, renews in 19 d
 continuity  if the CA goes offline, every host keeps working until 2026-12-12 \
 (19 d, budget 7 d: met)
 
-HOST   ROLE     STATE   CERTIFICATE  RENEWS IN  IN USE  LAST SEEN
-atlas  primary  online  29 d left    19 d       served  now
-nas    member   online  21 d left    11 d       served  4 s ago
+HOST   ROLE     STATE   CERTIFICATE  RENEWS  IN USE  SEEN
+atlas  primary  online  29 d left    19 d    served  now
+nas    member   online  21 d left    11 d    served  4 s ago
 """
 
 
