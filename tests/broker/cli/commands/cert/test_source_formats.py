@@ -30,7 +30,7 @@ from tests.support.pki.public_ca import NAME, PublicCA, encode_traefik_store
 from tests.support.polling import eventually
 from tests.support.workers.service_cert_harness import ServiceCertHarness
 from workers.renewal.hook import BlockingHookWaiter
-from workers.renewal.services import helper_client, pickup
+from workers.renewal.services import helper_client, source_supplier
 
 OTHER = "shop.example.org"
 
@@ -282,7 +282,7 @@ def test_commands_name_a_hung_source(add, live, home, certmesh, impatient, is_ki
 def test_node_backs_off_from_a_hung_source(
     add, ca, live, home, certmesh, worker, impatient, monkeypatch
 ):
-    monkeypatch.setattr(pickup.SourceSupplier, "get_pause_ms_max", lambda _: 0)
+    monkeypatch.setattr(source_supplier.SourceSupplier, "get_pause_ms_max", lambda _: 0)
     add("--from", live)
     renewed = ca.issue()
     renewed.save(home / "le")
@@ -293,7 +293,7 @@ def test_node_backs_off_from_a_hung_source(
         for _ in range(3):
             assert str(live) in worker.renew_due_and_get_error()
         assert len(started) == 1
-    monkeypatch.setattr(pickup, "boottime_ms", lambda: boottime_ms() + pickup.POLL_S * 1000)
+    monkeypatch.setattr(source_supplier, "boottime_ms", lambda: boottime_ms() + source_supplier.POLL_S * 1000)
     assert worker.renew_due_and_get_error() == ""
     assert read_key(home) == renewed.encode_key()
 
