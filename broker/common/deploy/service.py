@@ -268,6 +268,7 @@ class ServiceStatus(msgspec.Struct, frozen=True):
             files remain only to tell the user why.
         is_paused: The worker has stopped retrying a failed deployment.
         source_fault_at: From when the current refusal of the source's files is reported, or 0.
+        backend_down_since: When the backend stopped answering, or 0.
     """
 
     report: DeploymentReport
@@ -282,6 +283,7 @@ class ServiceStatus(msgspec.Struct, frozen=True):
     is_withdrawn: bool = False
     is_paused: bool = False
     source_fault_at: Count = 0
+    backend_down_since: Count = 0
 
     @property
     def remedy(self) -> str:

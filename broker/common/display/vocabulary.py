@@ -41,7 +41,9 @@ DEPLOYMENTS: Table = {
         "Its files are in place and the reload succeeded, but no port has confirmed it.",
     ),
     "waiting": Label(
-        "waiting", "warn", "The names await approval, or a probed port does not answer."
+        "waiting",
+        "warn",
+        "The names await approval, or a probed port or the backend does not answer.",
     ),
     "stale": Label(
         "stale", "warn", "A port serves another certificate, or one that clients reject."

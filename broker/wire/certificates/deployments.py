@@ -180,6 +180,11 @@ class DeploymentReport(Body, frozen=True):
         return self.serial != serial or ("" not in {chain, self.chain} and self.chain != chain)
 
     @property
+    def is_backend_down(self) -> bool:
+        """Whether every step has worked, but the application behind the proxy stays down."""
+        return self.is_down and not self.step
+
+    @property
     def has_source_fault(self) -> bool:
         """Whether the other program's files are overdue or were refused, and nothing worse."""
         return self.source is not None and self.step == "issue"

@@ -468,7 +468,7 @@ class ProblemCode(StrEnum):
     SERVICE_STALE = "service.stale"
     """A service does not serve its new certificate."""
     SERVICE_WAITING = "service.waiting"
-    """A service certificate is waiting for approval or for the service to start."""
+    """A service certificate is waiting for approval, or for the service or its backend to start."""
 
     SETTINGS_INVALID = "settings.invalid"
     """`certmesh.toml` is invalid."""

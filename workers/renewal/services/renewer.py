@@ -29,6 +29,7 @@ from workers.renewal.deployment import machine
 from workers.renewal.deployment.probe_policy import CHECK_INTERVAL_MS, get_next_check_ms
 from workers.renewal.deployment.records import DeploymentHealth, DeploymentRecord
 from workers.renewal.services import helper_client, reports, setup
+from workers.renewal.services.backend_watch import BackendWatch
 from workers.renewal.services.context import NodeContext
 from workers.renewal.services.hooks import ServiceHooks, list_units
 from workers.renewal.services.issuance import REFUSALS
@@ -77,6 +78,7 @@ class ServiceRenewer:
         self._deployer = setup.build_deployer(node, directory, label, config, self._hooks)
         self._state = DeploymentRecord()
         self._status = read_status(directory, label)
+        self._backend = BackendWatch(config, self._status)
         self.unsaved_report: DeploymentReport | None = None
         is_requested = self._status.request_id != request.request_id
         kind = Request.RENEW if request.renew else Request.ADD
@@ -174,7 +176,13 @@ class ServiceRenewer:
                 self._deployer.store, is_served=is_served
             ):
                 self._trust.due_ms = 0
+            if is_served and self._config.backend:
+                self._watch_backend()
         return self._write_status(record)
+
+    def _watch_backend(self) -> None:
+        if live := self._deployer.store.load_live_certificate():
+            self._backend.advance(live.sans)
 
     def _wake_tasks(self, trust_stats: tuple[str, ...], fraction: float) -> None:
         if fraction != self._fraction:
@@ -361,6 +369,7 @@ class ServiceRenewer:
             self._supplier.is_withdrawn,
             machine.has_given_up(self._state),
             self._supplier.source_fault_at,
+            backend_down_since=self._backend.down_since,
         )
         before = self._status
         report = status.report
@@ -404,6 +413,9 @@ class ServiceRenewer:
             yield reports.Fault(
                 "waiting", "", error.detail, approval_hint=error.hint, hint=error.hint
             )
+        if self._backend.is_down and record is not None and record.state == "served":
+            text = f"the application at {self._config.backend} does not answer"
+            yield reports.Fault("waiting", "", text, is_down=True)
 
     def _iter_trust_faults(self, record: DeploymentHealth | None) -> Iterator[reports.Fault]:
         if not self._trust.error:

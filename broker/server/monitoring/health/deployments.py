@@ -401,6 +401,8 @@ def _describe_service(
     summary = ""
     if report.successor and not is_expired:
         problem = f"now runs in the container {report.successor}, which renewals do not reload"
+    elif report.is_backend_down and not is_expired:
+        problem = f"has its certificate, but {truncate(report.fault, REASON_LENGTH_MAX)}"
     elif state == "waiting" and deployments.is_service_down(report):
         summary = f"service {report.label} on {host} is stopped or does not answer"
     elif problem and _quotes_error(report):
@@ -469,7 +471,8 @@ def _suggest_service_remedy(
         return Action(renewal, host)
     if deployments.is_service_down(report):
         advice = "start it, or look in its log if it is running; if its port has changed"
-        return Action(f"{edit} --probe PORT", host, advice)
+        option = "--backend HOST:PORT" if report.is_backend_down else "--probe PORT"
+        return Action(f"{edit} {option}", host, advice)
     return Action("certmesh cert list", host)
 
 

@@ -29,7 +29,12 @@ from broker.server.monitoring.health.finding import (
     parse_service_subject,
 )
 from broker.server.monitoring.health.state import HealthState
-from broker.wire.certificates.deployments import DEPLOYMENTS_MAX, Deployment, judge_report
+from broker.wire.certificates.deployments import (
+    DEPLOYMENTS_MAX,
+    Deployment,
+    DeploymentReport,
+    judge_report,
+)
 from broker.wire.monitoring.notifications import NoticeEvent
 from broker.wire.monitoring.problems import ProblemCode as Code
 from broker.wire.people.ssh_trust import UNCHECKED
@@ -102,11 +107,17 @@ def _alert(
     has_failed = entry.step and entry.state != "revoked" and not report.fails_crl_test
     detail = f"the {entry.step} step failed: {entry.detail}" if has_failed else entry.detail
     if is_down and entry.state == "waiting":
-        detail = entry.detail if report.successor else f"it is stopped or does not answer: {detail}"
+        detail = _describe_outage(report, detail)
     about = format_service_subject(member_id, entry.name)
     if report.has_source_fault:
         return tuple(Notice(e, about, entry.host, entry.detail, SOURCE_STEP) for e in events)
     return tuple(Notice(event, about, entry.host, detail) for event in events)
+
+
+def _describe_outage(report: DeploymentReport, failure: str) -> str:
+    if report.successor or report.is_backend_down:
+        return report.detail
+    return f"it is stopped or does not answer: {failure}"
 
 
 def _stays_revoked(node: NodeState, entry: Deployment, now: UnixSeconds) -> bool:

@@ -293,7 +293,9 @@ def test_node_backs_off_from_a_hung_source(
         for _ in range(3):
             assert str(live) in worker.renew_due_and_get_error()
         assert len(started) == 1
-    monkeypatch.setattr(source_supplier, "boottime_ms", lambda: boottime_ms() + source_supplier.POLL_S * 1000)
+    monkeypatch.setattr(
+        source_supplier, "boottime_ms", lambda: boottime_ms() + source_supplier.POLL_S * 1000
+    )
     assert worker.renew_due_and_get_error() == ""
     assert read_key(home) == renewed.encode_key()
 

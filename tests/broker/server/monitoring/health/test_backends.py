@@ -1,0 +1,42 @@
+"""An application that stays down behind its proxy is one problem, with one alert."""
+
+import pytest
+from msgspec.structs import replace
+
+from tests.support.mesh.deployment_reports import get_status, issue, report
+from tests.support.mesh.notification_helpers import (
+    let_time_pass,
+    list_notified_events,
+    mesh_with_notifications,
+)
+
+pytestmark = pytest.mark.long
+
+
+@pytest.fixture
+def mesh(home):
+    with mesh_with_notifications(home, "nas") as mesh:
+        yield mesh
+
+
+def list_problems(mesh):
+    """The test's ten-hour certificate is always below the outage budget."""
+    return [p for p in get_status(mesh["atlas"]).problems if p.code != "outage.budget_not_met"]
+
+
+def test_stopped_backend_is_one_problem_that_alerts_after_the_grace_period(mesh):
+    served = replace(issue(mesh), probes=("tcp://127.0.0.1:443",))
+    detail = "the application at 127.0.0.1:3000 does not answer"
+    report(mesh, served)
+    earlier = list_notified_events(mesh["atlas"])
+    report(mesh, replace(served, verdict="waiting", is_down=True, detail=detail))
+    (problem,) = list_problems(mesh)
+    assert problem.code == "service.waiting"
+    assert detail in problem.text
+    assert problem.action.command == "certmesh cert edit wiki --backend HOST:PORT"
+    assert list_notified_events(mesh["atlas"]) == earlier
+
+    let_time_pass(mesh, 900)
+    assert len(list_notified_events(mesh["atlas"])) == len(earlier) + 1
+    report(mesh, served)
+    assert list_problems(mesh) == []
