@@ -49,6 +49,7 @@ EXAMPLES: Mapping[str, Sequence[str]] = {
     "invite create": (
         "invite create web",
         "invite create web --name wiki.home.arpa --lifetime 1d",
+        "invite create proxy --below local",
         "invite create 'web-*' --uses 20 --lifetime 30d --from 192.168.1.0/24",
     ),
     "join": ("join INVITE",),
@@ -105,7 +106,11 @@ EXAMPLES: Mapping[str, Sequence[str]] = {
         "dashboard grant alice -o alice-phone.p12",
     ),
     "host list": ("host list",),
-    "host names": ("host names web --add wiki.home.internal",),
+    "host names": (
+        "host names web --add wiki.home.internal",
+        "host names proxy --below apps.home.arpa",
+        "host names proxy --remove-below local",
+    ),
     "host revoke": ("host revoke web",),
     "approval approve": ("approval approve web",),
     "standby nominate": ("standby nominate nas --wait 1m",),

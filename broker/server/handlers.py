@@ -57,7 +57,15 @@ from broker.server.holders.revocation_publishing import (
     proxy_checks,
     trust_and_crl,
 )
-from broker.server.holders.roster import bundle, heartbeat, lifecycle, members, reclaim, sessions
+from broker.server.holders.roster import (
+    bundle,
+    domains,
+    heartbeat,
+    lifecycle,
+    members,
+    reclaim,
+    sessions,
+)
 from broker.server.holders.ssh import authority as ssh_authority
 from broker.server.holders.ssh import hosts as ssh_hosts
 from broker.server.holders.ssh import revocation as ssh_revocation
@@ -134,6 +142,7 @@ HANDLERS = collect_declared_handlers(
     member_reports,
     members,
     lifecycle,
+    domains,
     accounts,
     challenges,
     revocation_and_ari,

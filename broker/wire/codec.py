@@ -32,7 +32,7 @@ REASON_LENGTH_MAX = 160
 _ADDED_FIELDS = {
     "certify-guest": ("person", "file_format"),
     "change-guest": ("share", "dry_run"),
-    "create-invite": ("person",),
+    "create-invite": ("person", "below"),
     "create-token": ("person",),
     "decide-approval": ("share",),
     "enable-login": ("config.client_secret", "config.trust_email"),

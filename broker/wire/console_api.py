@@ -10,6 +10,7 @@ from msgspec import Meta
 
 from broker.wire.authority.policy import Patterns
 from broker.wire.base import Body, Message, RedactedRepr, with_schema_name
+from broker.wire.hosts.roster import Domains
 from broker.wire.ids import Count, Hex, Host, Sequence, ServedState, Term, Text, UnixSeconds
 from broker.wire.people.access import Person
 from broker.wire.people.tokens import Scopes
@@ -24,7 +25,8 @@ class CreateInviteBody(Body, frozen=True):
     With `uses`, which needs the `admin` scope, the invite is reusable and `host` is a pattern such
     as `web-*`. Hosts must then join from one of `networks`, if any are given. `approve` queues each
     join for approval; if it is null, the mesh's profile decides. `person` becomes the owner of each
-    host that joins. An API token cannot set it.
+    host that joins. An API token cannot set it. `below`, which needs the `admin` scope, grants the
+    host domains in which it takes service names without an approval.
     """
 
     host: Host
@@ -35,6 +37,7 @@ class CreateInviteBody(Body, frozen=True):
     networks: Patterns = ()
     approve: bool | None = None
     person: Person = ""
+    below: Domains = ()
 
 
 class InviteCreated(RedactedRepr, Message, frozen=True, tag="invite-created"):
@@ -57,6 +60,7 @@ class InviteCreated(RedactedRepr, Message, frozen=True, tag="invite-created"):
     networks: Patterns = ()
     approve: bool = False
     person: Person = ""
+    below: Domains = ()
 
 
 class CertificateView(Message, frozen=True, tag="certificate-view"):

@@ -52,6 +52,7 @@ NotificationEvent = Literal[
     "member.joined",
     "problem.raised",
     "problem.resolved",
+    "name.taken",
 ]
 """The events that `[notify] on` selects from."""
 

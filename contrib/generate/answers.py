@@ -382,7 +382,13 @@ ANSWERS: dict[str, Shape] = {
     ),
     "join": (None, {"state": str} | CHANGED | dict.fromkeys(JOINED, make_optional_field_type(Any))),
     "member-reach": (roster.RevocationAnswer, {"complete": bool}),
-    "member-names": (None, {"host": str, "names": list[str]} | DRY | CHANGED),
+    "member-names": (
+        None,
+        {"host": str, "names": list[str]}
+        | dict.fromkeys(("below", "withdrawn"), list[roster.GrantedDomain])
+        | DRY
+        | CHANGED,
+    ),
     "member-rename": (None, {"before": str, "host": str, "names": list[str]} | DRY | CHANGED),
     "enrollment-rotate-totp": (
         None,

@@ -50,6 +50,7 @@ def build_invite_request(
         networks=body.networks,
         approve=body.approve,
         person=body.person,
+        below=body.below,
     )
 
 
@@ -93,6 +94,7 @@ def build_invite_with_secret(view: InviteView, secret: str) -> console_api.Invit
         networks=view.networks,
         approve=view.approve,
         person=view.person,
+        below=view.below,
     )
 
 

@@ -61,6 +61,11 @@ class LocalNodeAPIHandler:
                 "creating a reusable invite requires the admin scope",
                 hint="create a single-use invite for each host instead",
             )
+        if body.below and request.caller.lacks_admin_scope:
+            raise ForbiddenError(
+                "granting a host a domain requires the admin scope",
+                hint="omit the domain, or use a token with the scope admin",
+            )
         if body.person:
             _require_right_to_set_host_owner(request.caller)
         ttl_s = self._settings.enrollment.invite_ttl.s

@@ -8,7 +8,7 @@ import click
 
 from broker.cli.api.client import APIClient
 from broker.cli.commands.access import owner_option
-from broker.cli.commands.host import replacement
+from broker.cli.commands.host import domains, replacement
 from broker.cli.context import CLIContext
 from broker.cli.node.options import warn_about_bridge_network
 from broker.cli.node.readiness import accepts_tcp_connections
@@ -91,6 +91,7 @@ def invite() -> None:
     help="With --uses: whether each join needs approval (default: only in my-organization).",
 )
 @owner_option
+@domains.BELOW_OPTION
 @click.option("--qr", is_flag=True, help="Also print the invite as a QR code on stderr.")
 @pass_session
 def create(  # noqa: PLR0913 (one parameter per option)
@@ -104,6 +105,7 @@ def create(  # noqa: PLR0913 (one parameter per option)
     networks: tuple[str, ...],
     approve: bool | None,
     owner: str,
+    below: tuple[str, ...],
     qr: bool,
 ) -> None:
     """Create an invite for HOST. The invite is shown only once.
@@ -125,19 +127,15 @@ def create(  # noqa: PLR0913 (one parameter per option)
     if len(networks) > PATTERNS_MAX:
         raise click.UsageError(f"--from can be given at most {PATTERNS_MAX} times")
     params = CreateInviteBody(
-        host, san, ttl.s if ttl else 0, rejoin, uses or 0, networks, approve, owner
+        host, san, ttl.s if ttl else 0, rejoin, uses or 0, networks, approve, owner, below
     )
+    _confirm_domains(ctx, params)
     api = ctx.create_api_client()
     created = ctx.unless_done(lambda: api.post("/v1/invites", InviteCreated, params))
     if created is None:
         _report_existing_host(ctx, api, params)
         return
-    if owner and not created.person:
-        api.call(RevokeInvite(created.invite_id))
-        raise ConflictError(
-            "this node still runs an older release, whose invites cannot name an owner",
-            hint=f"run {ctx.format_command('restart')}, then try again",
-        )
+    _revoke_if_option_ignored(ctx, params, created)
     ctx.screen.report_all(wildcards.list_problems(created.sans))
     if ctx.json:
         ctx.screen.print_json("invite-create", to_json_value(created) | {"changed": True})
@@ -152,6 +150,32 @@ def create(  # noqa: PLR0913 (one parameter per option)
             ctx.screen.print_note(warning)
         warn_about_bridge_network(ctx)
     replacement.note_what_rejoining_ends(ctx, params)
+
+
+def _confirm_domains(ctx: CLIContext, params: CreateInviteBody) -> None:
+    if params.below and params.uses:
+        raise click.UsageError(
+            "--below cannot be used with --uses; once a host has joined, run: "
+            + ctx.format_command("host names HOST --below DOMAIN")
+        )
+    if params.below and not ctx.print_request:
+        domains.confirm_risk(ctx, params.host, params.below)
+
+
+def _revoke_if_option_ignored(
+    ctx: CLIContext, params: CreateInviteBody, created: InviteCreated
+) -> None:
+    if params.below and not created.below:
+        feature = "grant a domain"
+    elif params.person and not created.person:
+        feature = "name an owner"
+    else:
+        return
+    ctx.create_api_client().call(RevokeInvite(created.invite_id))
+    raise ConflictError(
+        f"this node still runs an older release, whose invites cannot {feature}",
+        hint=f"run {ctx.format_command('restart')}, then try again",
+    )
 
 
 def _report_existing_host(ctx: CLIContext, api: APIClient, params: CreateInviteBody) -> None:
@@ -186,6 +210,8 @@ def _describe_new_invite(created: InviteCreated, *, rejoin: bool) -> Iterator[st
         yield f"single-use invite for {created.host}, valid until {until}"
         if created.person:
             yield f"the host will belong to {created.person}"
+        if created.below:
+            yield f"the host will take names below {', '.join(created.below)} without an approval"
         if rejoin:
             yield "the host that uses this invite replaces the existing host with that name"
         yield "on the new host, run:  sudo certmesh join 'INVITE'"

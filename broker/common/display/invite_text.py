@@ -9,6 +9,7 @@ def describe_invite(invite: InviteView) -> str:
     parts = (
         f"for {invite.person}" if invite.person else "",
         f"also {', '.join(invite.sans)}" if invite.sans else "",
+        f"takes names below {', '.join(invite.below)}" if invite.below else "",
         f"from {', '.join(invite.networks)}" if invite.networks else "",
         "needs approval" if invite.approve else "",
         replaces if invite.rejoin else "",

@@ -338,7 +338,7 @@ class NotifySettings(validation.SettingsSection, frozen=True):
         events and unused chat services are left out, so that it matches that of a release without
         them.
         """
-        later = ("redundancy.", "failover.blocked", "member.joined", "problem.")
+        later = ("redundancy.", "failover.blocked", "member.joined", "problem.", "name.")
         events = sorted(event for event in self.on if not event.startswith(later))
         chats = filter(None, (self.slack, self.discord, self.teams, self.gotify))
         recipients = (self.webhook, self.ntfy, self.smtp, sorted(self.smtp_to), events, *chats)

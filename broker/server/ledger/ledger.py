@@ -20,8 +20,10 @@ from broker.server.ledger.backend import Backend, Connection
 from broker.server.ledger.features.acme import ACMEQueries
 from broker.server.ledger.features.backup_copies import BackupCopiesQueries
 from broker.server.ledger.features.dashboard_grants import DashboardGrantQueries
+from broker.server.ledger.features.domain_grants import DomainGrantQueries
 from broker.server.ledger.features.enrollment import EnrollmentQueries
 from broker.server.ledger.features.gaps import GapQueries
+from broker.server.ledger.features.grant_withdrawals import GrantWithdrawalQueries
 from broker.server.ledger.features.guest_probes import GuestProbeQueries
 from broker.server.ledger.features.login import LoginQueries
 from broker.server.ledger.features.owners import OwnerQueries
@@ -66,6 +68,8 @@ class Ledger(
     EnrollmentQueries,
     TokenQueries,
     DashboardGrantQueries,
+    DomainGrantQueries,
+    GrantWithdrawalQueries,
     RemoteWorkerGrantQueries,
     GuestQueries,
     GuestProbeQueries,

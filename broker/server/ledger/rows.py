@@ -131,6 +131,7 @@ class InviteRow(msgspec.Struct, frozen=True):
     rejoin: bool = False
     parent: str = ""
     person: str = ""
+    below: tuple[str, ...] = ()
 
 
 class ApprovalRow(msgspec.Struct, frozen=True):

@@ -43,6 +43,10 @@ PROJECTION_TABLES = (
     "tokens",
     "token_revocations",
     "dashboard_grants",
+    "grant_withdrawals",
+    "domain_grants",
+    "taken_names",
+    "former_member_names",
     "worker_grants",
     "worker_keys",
     "worker_revocations",
@@ -224,7 +228,8 @@ PROJECTIONS: tuple[str, ...] = (
         used_stamp TEXT NOT NULL DEFAULT '',
         rejoin INTEGER NOT NULL DEFAULT 0,
         parent TEXT NOT NULL DEFAULT '',
-        person TEXT NOT NULL DEFAULT ''
+        person TEXT NOT NULL DEFAULT '',
+        below TEXT NOT NULL DEFAULT '[]'
     ) STRICT""",
     "CREATE INDEX invites_by_parent ON invites (parent) WHERE parent <> ''",
     "CREATE INDEX invites_by_member ON invites (member_id) WHERE parent <> ''",
@@ -397,6 +402,29 @@ PROJECTIONS: tuple[str, ...] = (
         created_at INTEGER NOT NULL
     ) STRICT""",
     "CREATE INDEX dashboard_grants_by_serial ON dashboard_grants (serial)",
+    """CREATE TABLE grant_withdrawals (
+        grant_id TEXT PRIMARY KEY,
+        sequence INTEGER NOT NULL
+    ) STRICT, WITHOUT ROWID""",
+    """CREATE TABLE domain_grants (
+        sequence INTEGER PRIMARY KEY,
+        grant_id TEXT NOT NULL UNIQUE,
+        member_id TEXT NOT NULL,
+        domain TEXT NOT NULL
+    ) STRICT""",
+    "CREATE INDEX domain_grants_by_member ON domain_grants (member_id)",
+    """CREATE TABLE taken_names (
+        grant_id TEXT NOT NULL,
+        name TEXT NOT NULL,
+        sequence INTEGER NOT NULL,
+        PRIMARY KEY (grant_id, name)
+    ) STRICT, WITHOUT ROWID""",
+    # Every host name and SAN of the few members whose names changed after joining.
+    """CREATE TABLE former_member_names (
+        name TEXT NOT NULL,
+        member_id TEXT NOT NULL,
+        PRIMARY KEY (name, member_id)
+    ) STRICT, WITHOUT ROWID""",
     """CREATE TABLE worker_grants (
         sequence INTEGER PRIMARY KEY,
         grant_id TEXT NOT NULL UNIQUE,

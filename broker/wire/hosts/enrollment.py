@@ -7,6 +7,7 @@ from msgspec import Meta
 from broker.wire.api import APIRequest, endpoint
 from broker.wire.authority.policy import Patterns
 from broker.wire.base import Ack, Body, RedactedRepr, Reply, Request, with_schema_name
+from broker.wire.hosts.roster import Domains
 from broker.wire.ids import DER, Count, Hex, Host, Port, Term, Text, TOTPCode, UnixSeconds
 from broker.wire.node import NodeEndpoint
 from broker.wire.people.access import Person
@@ -17,7 +18,8 @@ class CreateInvite(Request, frozen=True, tag="create-invite"):
 
     With `uses`, the invite is reusable and `host` is a pattern such as `web-*`. `networks` and
     `approve` apply only then. If `approve` is null, the mesh's profile decides. `person` becomes
-    the owner of each host that joins with it.
+    the owner of each host that joins with it. The host of a single-use invite is granted the
+    domains in `below`.
     """
 
     secret_hash: Hex
@@ -30,6 +32,7 @@ class CreateInvite(Request, frozen=True, tag="create-invite"):
     networks: Patterns = ()
     approve: bool | None = None
     person: Person = ""
+    below: Domains = ()
 
 
 class InviteView(Reply, frozen=True, tag="invite-view"):
@@ -55,6 +58,7 @@ class InviteView(Reply, frozen=True, tag="invite-view"):
     approve: bool = False
     standbys: tuple[NodeEndpoint, ...] = ()
     person: Person = ""
+    below: Domains = ()
 
 
 class ListInvites(Request, frozen=True, tag="list-invites"):

@@ -83,6 +83,22 @@ class KnownAlertSecrets(Body, frozen=True):
     possible: tuple[ids.Text, ...] = ()
 
 
+DOMAINS_MAX = 8
+TAKEN_NAMES_MAX = 50
+Domains = Annotated[tuple[ids.Text, ...], Meta(max_length=DOMAINS_MAX)]
+
+
+class GrantedDomain(Body, frozen=True):
+    """A domain in which a host takes service names without an approval.
+
+    `names` are those that it took and still has. It can take `left` more.
+    """
+
+    domain: ids.Host
+    names: tuple[ids.Host, ...] = ()
+    left: ids.Count = TAKEN_NAMES_MAX
+
+
 class MemberView(Reply, frozen=True, tag="member-view"):
     """One member with its certificates, newest first, and the reusable invite that enrolled it.
 
@@ -99,6 +115,7 @@ class MemberView(Reply, frozen=True, tag="member-view"):
     ca_key: ids.CAKeyCustody = "none"
     predecessor: tuple[ReplacementStep, ...] = ()
     alert_secrets: KnownAlertSecrets = KnownAlertSecrets()
+    below: tuple[GrantedDomain, ...] = ()
 
 
 @endpoint(
@@ -206,6 +223,30 @@ class ChangeMemberSANs(APIRequest[MemberView], frozen=True, tag="change-names"):
     host: ids.Host
     add: tuple[ids.Text, ...] = ()
     remove: tuple[ids.Text, ...] = ()
+    operator: ids.Text = ""
+    dry_run: bool = False
+
+
+class MemberDomains(Reply, frozen=True, tag="member-domains"):
+    """A host's domains after a change, and those that the change `granted` and has `withdrawn`."""
+
+    host: ids.Host
+    below: tuple[GrantedDomain, ...]
+    granted: tuple[ids.Host, ...] = ()
+    withdrawn: tuple[GrantedDomain, ...] = ()
+
+
+@endpoint(
+    "POST /v1/members/{host}/domains",
+    "Grant or withdraw domains in which a host takes service names. Supports dry_run.",
+    scope="admin",
+)
+class ChangeMemberDomains(APIRequest[MemberDomains], frozen=True, tag="change-domains"):
+    """Let a member take unused service names below domains without an approval, or end that."""
+
+    host: ids.Host
+    below: Domains = ()
+    remove_below: Domains = ()
     operator: ids.Text = ""
     dry_run: bool = False
 

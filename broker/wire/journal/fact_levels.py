@@ -67,7 +67,7 @@ OPEN_LEVEL = max(_RELEASED_TAGS) + 1
 FIELD_LEVELS: dict[str, dict[str, int]] = {
     "mesh.created": {"crl_url": SSH_LEVEL, "host_domain": LOGIN_LEVEL},
     "policy.changed": {"crl_url": SSH_LEVEL, "host_domain": LOGIN_LEVEL},
-    "invite.created": {"parent": LOGIN_LEVEL, "person": CURRENT_LEVEL},
+    "invite.created": {"parent": LOGIN_LEVEL, "person": CURRENT_LEVEL, "below": CURRENT_LEVEL},
     "invite.reusable_created": {"person": CURRENT_LEVEL},
     "guest.probes_changed": {"has_new_schemes": LOGIN_LEVEL},
     "guest.created": {"shared": ROOT_KEY_LEVEL, "has_host_in_label": ROOT_KEY_LEVEL},

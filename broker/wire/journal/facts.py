@@ -23,6 +23,7 @@ from broker.wire.journal.records.authority import *
 from broker.wire.journal.records.dashboard import *
 from broker.wire.journal.records.enrollment import *
 from broker.wire.journal.records.failover import *
+from broker.wire.journal.records.grants import *
 from broker.wire.journal.records.guests import *
 from broker.wire.journal.records.login import *
 from broker.wire.journal.records.revocation import *

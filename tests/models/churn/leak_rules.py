@@ -47,6 +47,7 @@ HISTORY_TABLES = frozenset(
         *("journal", "archive", "adopted", "revocations", "bars", "members", "certificates"),
         *("invites", "approvals", "totp_steps", "totp_losers", "promotions", "reviews"),
         *("rollovers", "tokens", "token_revocations", "dashboard_grants", "reusable_invites"),
+        *("grant_withdrawals", "domain_grants", "taken_names", "former_member_names"),
         "forwarded_requests",
         *("worker_grants", "worker_keys", "worker_revocations"),
         *("guests", "guest_names", "guest_certificates", "guest_revocations"),

@@ -153,7 +153,7 @@ def test_bundle_with_every_list_full_fits_in_a_message_and_keeps_what_hosts_enfo
     id_lengths = {"member": 32, "guest": 32, "name": 60, "account": 64, "key": 64, "token": 16}
     id_lengths |= {"ssh-user-label": 81, "ssh-user-key": 64, "ssh-host-key": 64}
     id_lengths |= {"ssh-user-cert": 27, "ssh-host-cert": 27, "invite": 64}
-    id_lengths |= {"person": 114, "kit": 64, "host-cert": 43}
+    id_lengths |= {"person": 114, "kit": 64, "host-cert": 43, "grant": 32}
     others = [key for name in KINDS for key in fill(name, id_lengths[name], f"{name}:")]
     full = replace(
         empty,

@@ -291,7 +291,13 @@ class InProcessMesh:
     # Operator and worker actions
 
     def join(
-        self, host: str, number: int, *, rejoin: bool = False, owner: str = ""
+        self,
+        host: str,
+        number: int,
+        *,
+        rejoin: bool = False,
+        owner: str = "",
+        below: tuple[str, ...] = (),
     ) -> InProcessNode:
         """Enroll a host by invite at the active primary.
 
@@ -300,7 +306,7 @@ class InProcessMesh:
         primary = self.primary()
         secret = f"secret-{host}-{number}"
         digest = hashlib.sha256(secret.encode()).hexdigest()
-        invite = CreateInvite(digest, host, (), 3600, "ann", rejoin, person=owner)
+        invite = CreateInvite(digest, host, (), 3600, "ann", rejoin, person=owner, below=below)
         primary.ask(Service.CONSOLE, invite, InviteView)
         self.keys[host] = ec.generate_private_key(ec.SECP256R1())
         request = make_join_request(

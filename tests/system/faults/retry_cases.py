@@ -58,6 +58,7 @@ from broker.wire.hosts.renewal import (
 )
 from broker.wire.hosts.roster import (
     AuthenticatedPeer,
+    ChangeMemberDomains,
     ChangeMemberSANs,
     LeaveMesh,
     ReinstateMember,
@@ -315,6 +316,9 @@ CASES: dict[type[Request], RetryCase] = {
     RevokeMember: _make_console_retry_case(lambda _: RevokeMember("oak", "lost", OPERATOR)),
     ReinstateMember: _make_console_retry_case(lambda _: ReinstateMember("ash", OPERATOR)),
     RenameMember: _make_console_retry_case(lambda _: RenameMember("oak", "oaktree", OPERATOR)),
+    ChangeMemberDomains: _make_console_retry_case(
+        lambda _: ChangeMemberDomains("oak", ("local",), (), OPERATOR)
+    ),
     ChangeMemberSANs: _make_console_retry_case(
         lambda _: ChangeMemberSANs("oak", ("wiki.home.internal",), (), OPERATOR)
     ),

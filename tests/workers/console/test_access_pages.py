@@ -24,6 +24,7 @@ from broker.wire.certificates.guests import (
     RevokeGuest,
 )
 from broker.wire.hosts.approval import JoinApprovalRequest
+from broker.wire.hosts.roster import ChangeMemberDomains, MemberDomains
 from broker.wire.ids import Service
 from broker.wire.people.end_access import EndAccess
 from broker.wire.people.tokens import CreateToken, TokenView
@@ -270,3 +271,16 @@ def test_page_of_a_closed_link_has_no_password(site):
     closed = fetch(site, admin, path)
     # The page replaces only the live parts that it finds in the new version.
     assert ('id="open-link" data-live' in closed, 'id="password"' in closed) == (True, False)
+
+
+def test_only_an_admin_grants_a_domain_and_the_host_page_shows_it(site: PermanentDashboard) -> None:
+    admin, inviter = site.grant("alice", "admin"), site.grant("bob", "invite")
+    fetch(site, inviter, "/invites", 403, host="pi", below="local")
+    assert site.broker.ledger.invites(1) == []
+    fetch(site, inviter, "/invites", 201, host="pi")
+    fetch(site, admin, "/invites", 201, host="nas", below="local")
+    assert site.broker.ledger.invites(1)[0].below == ("local",)
+    assert "names below" not in fetch(site, admin, "/members/atlas")
+    request = ChangeMemberDomains("atlas", ("apps.home.arpa",), (), "ann")
+    site.broker.ask(Service.CONSOLE, request, MemberDomains)
+    assert "apps.home.arpa (50 left)" in fetch(site, admin, "/members/atlas")

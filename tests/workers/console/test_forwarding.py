@@ -36,7 +36,13 @@ from broker.wire.hosts.enrollment import (
     ListInvites,
     RevokeInvite,
 )
-from broker.wire.hosts.roster import GetRevocationPropagation, RevocationAnswer, RevokeMember
+from broker.wire.hosts.roster import (
+    ChangeMemberDomains,
+    GetRevocationPropagation,
+    MemberDomains,
+    RevocationAnswer,
+    RevokeMember,
+)
 from broker.wire.ids import Service
 from broker.wire.journal.fact_levels import CURRENT_LEVEL, OWNERS_LEVEL, REPORTERS_LEVEL, SSH_LEVEL
 from broker.wire.journal.facts import RequestForwarded
@@ -622,3 +628,15 @@ def test_relayed_dry_run_of_a_release_is_never_executed(
             serve(HTTPRequest(Caller(""), {"name": "db"}, body=body), InProcessRequester(cedar))
         )
     assert mesh["atlas"].broker.ledger.find_active_guest_by_label("db") is not None
+
+
+def test_domain_is_granted_through_a_standby(mesh: InProcessMesh) -> None:
+    request = ChangeMemberDomains("cedar", ("local",), (), "ann")
+    assert Console(mesh, "birch").ask(request, MemberDomains).granted == ("local",)
+    assert [row.actor for row in list_rows(mesh, "birch", "domain.granted")] == ["ann"]
+
+
+def test_invite_reaches_an_older_primary_with_its_domain_or_unchanged() -> None:
+    """That primary refuses any envelope with a field that it does not know."""
+    assert b"below" not in encode_envelope(INVITE)
+    assert b"below" in encode_envelope(msgspec.structs.replace(INVITE, below=("local",)))

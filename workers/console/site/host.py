@@ -4,6 +4,7 @@ from urllib.parse import quote
 
 from msgspec.structs import replace
 
+from broker.common.display.domain_grants import describe_domain
 from broker.common.display.reporters import describe_known_secrets
 from broker.common.errors import MalformedMessageError
 from broker.wire.base import Body
@@ -42,6 +43,7 @@ async def _build_member_page_context(request: HTTPRequest, broker: BrokerRequest
         "ca_key": view.ca_key,
         "known_secrets": describe_known_secrets(view.member.host, view.alert_secrets),
         "invite_pattern": view.invite_pattern,
+        "domains": [describe_domain(one) for one in view.below],
         "deployments": listed.deployments,
         "entered": request.body.names if isinstance(request.body, MemberNamesForm) else (),
         "added": (),

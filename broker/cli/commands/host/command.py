@@ -8,7 +8,7 @@ import click
 from msgspec.structs import replace
 
 from broker.cli.api import service_grants
-from broker.cli.commands.host import replacement, table
+from broker.cli.commands.host import domains, replacement, table
 from broker.cli.context import CLIContext
 from broker.cli.node import removal
 from broker.cli.options import DURATION, CommandGroup, pass_session
@@ -19,6 +19,7 @@ from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.common.clock import wall_clock_s
 from broker.common.display import revocation_report, theft_text, wildcards
+from broker.common.display.domain_grants import describe_domain
 from broker.common.display.formatting import format_count, format_rfc3339, short_id
 from broker.common.display.reporters import describe_known_secrets
 from broker.common.display.services import describe_revocation
@@ -28,6 +29,7 @@ from broker.common.runtime.exit_codes import Exit
 from broker.common.text import abbreviate_list
 from broker.wire.api import APIRequest
 from broker.wire.hosts.roster import (
+    ChangeMemberDomains,
     ChangeMemberSANs,
     GetMember,
     GetRevocationPropagation,
@@ -108,6 +110,7 @@ def show(ctx: CLIContext, *, host: str) -> None:
     now = wall_clock_s()
     invite = f"{short_id(view.invite_id)} for {view.invite_pattern}"
     rows = table.build_member_detail_rows(view.member, now)
+    rows = [*rows, *(("names below", describe_domain(one)) for one in view.below)]
     ctx.screen.print_label_value_pairs([*rows, ("invite", invite)] if view.invite_id else rows)
     ctx.screen.line()
     ctx.screen.print_table(
@@ -357,30 +360,54 @@ def rename(ctx: CLIContext, *, host: str, new_host: str, dry_run: bool) -> int:
 @click.option(
     "--remove", multiple=True, metavar="NAME", help="Remove a DNS name or IP address. Repeatable."
 )
+@domains.BELOW_OPTION
+@domains.REMOVE_BELOW_OPTION
 @click.option("--dry-run", is_flag=True, help="Show the resulting names without changing them.")
 @pass_session
 def names(
-    ctx: CLIContext, *, host: str, add: tuple[str, ...], remove: tuple[str, ...], dry_run: bool
+    ctx: CLIContext,
+    *,
+    host: str,
+    add: tuple[str, ...],
+    remove: tuple[str, ...],
+    below: tuple[str, ...],
+    remove_below: tuple[str, ...],
+    dry_run: bool,
 ) -> None:
-    """Show or change the SANs in a host's certificate.
+    """Show or change the SANs in a host's certificate, and the domains for its services.
 
     The host gets a new certificate automatically, immediately if the primary can reach it.
+
+    With --below, `cert add` on HOST gets a name that nobody has ever had, one label below DOMAIN,
+    without an approval. Each such name raises an alert.
     """
     api = ctx.create_api_client()
+    request = ChangeMemberDomains(host, below, remove_below, dry_run=dry_run)
+    domains.plan(ctx, request)
     view = None
     if add or remove:
         view = ctx.unless_done(
             lambda: api.call(ChangeMemberSANs(host, add, remove, dry_run=dry_run))
         )
     changed = view is not None
+    result = api.call(request) if below or remove_below else None
+    changed |= bool(result and (result.granted or result.withdrawn))
     view = view or api.call(GetMember(host))
+    granted = result.below if result else view.below
     sans = view.member.sans
     ctx.screen.report_all(wildcards.list_problems(sans))
     if ctx.json:
         answer = {"host": view.member.host, "names": list(sans), "dry_run": dry_run}
+        answer["below"] = [to_json_value(one) for one in granted]
+        answer["withdrawn"] = [to_json_value(one) for one in (result.withdrawn if result else ())]
         ctx.screen.print_json("member-names", answer | {"changed": changed})
-    else:
-        ctx.screen.line(f"{view.member.host}: {', '.join(sans)}")
+        return
+    ctx.screen.line(f"{view.member.host}: {', '.join(sans)}")
+    verb = "would take" if dry_run else "takes"
+    for one in granted:
+        ctx.screen.line(f"{view.member.host} {verb} names below {describe_domain(one)}")
+    if result:
+        domains.print_withdrawals(ctx, request, result)
 
 
 def _wait_for_revocation_to_propagate(

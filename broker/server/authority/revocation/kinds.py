@@ -17,6 +17,7 @@ from broker.server.authority.revocation import ssh_trust
 from broker.server.authority.revocation.record import RECOVERY_ACTOR, record_revocation
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.node.logic.revocations import (
+    GRANT_KIND,
     HOST_CERTIFICATE_KIND,
     MEMBER_KIND,
     get_list_limit,
@@ -179,6 +180,14 @@ def _plan_for_token(ledger: Ledger, token_id: str, _reason: str) -> Reapplicatio
     return Reapplication(facts.TokenRevoked(token_id, token.name), f"API token {token.name}")
 
 
+def _plan_for_grant(ledger: Ledger, grant_id: str, _reason: str) -> Reapplication | None:
+    """Withdraw even an unknown grant, which a later merge could bring."""
+    if ledger.is_grant_withdrawn(grant_id):
+        return None
+    what = f"grant {short_id(grant_id)}"
+    return Reapplication(facts.GrantWithdrawn(grant_id, what), what)
+
+
 def _plan_for_invite(ledger: Ledger, invite_id: str, _reason: str) -> Reapplication | None:
     invite = ledger.get_reusable_invite(invite_id)
     if invite is None or invite.is_revoked:
@@ -224,6 +233,7 @@ KINDS: Mapping[str, RevocationKind] = {
     ),
     "key": RevocationKind(Ledger.list_compromised_key_hashes, _plan_reapplying_key_compromise),
     "token": RevocationKind(Ledger.list_revoked_token_ids, _plan_for_token),
+    GRANT_KIND: RevocationKind(Ledger.list_withdrawn_grant_ids, _plan_for_grant),
     "invite": RevocationKind(Ledger.list_revoked_invite_ids, _plan_for_invite),
     recovery_kit.REVOCATION_KIND: RevocationKind(Ledger.list_replaced_kits, _plan_for_kit),
     "person": RevocationKind(ssh_trust.list_block_ids, _plan_for_person),

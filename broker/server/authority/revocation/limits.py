@@ -12,7 +12,7 @@ warns from `WARNING_FRACTION` of a limit on. There are three kinds of list:
 """
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 
 from msgspec.structs import replace
 
@@ -53,6 +53,7 @@ _RECOVERY_EVENTS = {
     "account": ("acme.account_ended", "guest.revoked"),
     "key": ("certificate.revoked", "guest.revoked", "member.revoked"),
     "token": ("token.revoked", "dashboard.withdrawn"),
+    revocations.GRANT_KIND: ("grant.withdrawn",),
     "invite": ("invite.revoked",),
     "kit": ("ca.kit_replaced",),
 }
@@ -72,6 +73,7 @@ NOUNS = {
     "account": "ACME accounts",
     "key": "keys",
     "token": "API tokens",
+    revocations.GRANT_KIND: "grants",
     "person": "sign-ins of people",
     "invite": "reusable invites",
     "kit": "recovery kits",
@@ -108,8 +110,13 @@ def _count_entries_with(ledger: Ledger, fact: AnyFact, now: int) -> Iterator[tup
 def cut_to_fit(body: TrustBundleContents) -> TrustBundleContents:
     """Return a bundle that fits in one message, which it would not with every list full.
 
-    Only the lists that a recovery needs are cut. They start with their newest entries.
+    Only the lists that a recovery needs are cut. They start with their newest entries. Withdrawn
+    grants go first, so that they never cost another list an entry.
     """
+    return _cut_lists(_cut_lists(body, {revocations.GRANT_KIND}), _RECOVERY_EVENTS)
+
+
+def _cut_lists(body: TrustBundleContents, names: Container[str]) -> TrustBundleContents:
     keep = revocations.BUNDLE_OTHERS_MAX
     while keep and len(encode_untagged_struct(body)) > BODY_BYTES_MAX:
         keep //= 2
@@ -119,7 +126,7 @@ def cut_to_fit(body: TrustBundleContents) -> TrustBundleContents:
         for key in body.other_revocations:
             name = revocations.get_list_name(key)
             counts[name] += 1
-            if name in _RECOVERY_EVENTS and counts[name] > keep:
+            if name in names and counts[name] > keep:
                 incomplete[name] = None
             else:
                 kept.append(key)

@@ -3,11 +3,12 @@
 The projections already keep a revoked member, guest or serial revoked. This module covers what
 needs the history of both sides: a removed name or domain, and a deactivated ACME account, win
 against every grant and issuance whose primary had not seen them, and so does a withdrawal of a
-person's dashboard access or of a token. The corrections are journaled as ordinary records, so a
-standby of any release applies them. Running twice changes nothing.
+person's dashboard access, of a token or of a standing grant. The corrections are journaled as
+ordinary records, so a standby of any release applies them. Running twice changes nothing.
 """
 
 from collections.abc import Iterator, Sequence
+from itertools import product
 
 import msgspec
 
@@ -20,7 +21,7 @@ from broker.server.authority.revocation.reviews import (
 from broker.server.cluster.replication import access_reviews
 from broker.server.cluster.replication.logic.merge import was_in_journal_when_written
 from broker.server.engine.core.batch import Batch
-from broker.server.ledger.features import dashboard_grants
+from broker.server.ledger.features import dashboard_grants, grant_withdrawals
 from broker.server.ledger.features.reusable_invites import ReusableInviteRow
 from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.queries.inventory import InventoryRow
@@ -121,6 +122,7 @@ def reapply_after_merge(
                 _withdraw_concurrent_dashboard_grants(history, batch, fact.label, actor)
             case _:
                 pass
+    _withdraw_concurrent_standing_grants(history, batch, merged, actor)
     for name in dict.fromkeys(fact.name for fact in merged if isinstance(fact, _TOKEN_CHANGES)):
         _revoke_unseen_tokens(history, batch, name, actor)
     revocation.revoke_certificates_of_compromised_keys(ledger, batch, actor)
@@ -304,6 +306,25 @@ def _withdraw_concurrent_dashboard_grants(
         ):
             fact = facts.DashboardAccessWithdrawn(grant.grant_id, label, grant.serial)
             revocation.record_revocation(ledger, batch, fact, actor)
+
+
+def _withdraw_concurrent_standing_grants(
+    history: _History, batch: Batch, merged: Sequence[facts.AnyFact], actor: str
+) -> None:
+    """Withdraw the grants that one primary made while the other withdrew their subject."""
+    ledger = history.ledger
+    changes = (f for f in merged if isinstance(f, grant_withdrawals.Grant | facts.GrantWithdrawn))
+    for subject in dict.fromkeys(fact.subject for fact in changes if fact.subject):
+        records = ledger.list_name_and_account_change_records(subject)
+        for one, other in product(records, records):
+            if (
+                isinstance(one.fact, grant_withdrawals.Grant)
+                and isinstance(other.fact, facts.GrantWithdrawn)
+                and history.are_concurrent(one, other)
+                and not ledger.is_grant_withdrawn(one.fact.grant_id)
+            ):
+                fact = facts.GrantWithdrawn(one.fact.grant_id, other.fact.what)
+                revocation.record_revocation(ledger, batch, fact, actor)
 
 
 def _revoke_unseen_tokens(history: _History, batch: Batch, name: str, actor: str) -> None:

@@ -15,7 +15,7 @@ from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
 from broker.common.units import Millis, UnixSeconds
 from broker.server.authority.keys.state import TOTP_ROTATION_TTL_MS, PendingTOTPRotation
-from broker.server.authority.names import owners
+from broker.server.authority.names import domain_grants, owners
 from broker.server.authority.names.name_registry import require_member_names_unused
 from broker.server.authority.revocation.record import record_revocation
 from broker.server.cluster.replication import key_custody, theft_reviews
@@ -55,6 +55,11 @@ def create_invite(
     ttl_s = min(request.ttl_s or enrollment.settings.enrollment.invite_ttl.s, TTL_S_MAX)
     if not request.uses and not is_pattern(request.host):
         return _create_single_use_invite(enrollment, batch, caller, mesh, request, ttl_s)
+    if request.below:
+        raise errors.MalformedMessageError(
+            "a reusable invite cannot grant a domain",
+            hint="grant it once the host has joined: certmesh host names HOST --below DOMAIN",
+        )
     fact = reusable.build_record(enrollment, mesh, request, caller.now, ttl_s)
     batch.append(fact, request.operator)
     row = ledger.get_reusable_invite(request.secret_hash)
@@ -89,9 +94,12 @@ def _create_single_use_invite(
     require_member_names_unused(enrollment.ledger, mesh, host, extra_sans, now=caller.now)
     name_conflicts.check_addresses_unused(enrollment, host, extra_sans, caller.now)
     person = owners.check_invite(enrollment.node, host, request.person, facts.InviteCreated)
-    _check_host_name_free_or_rejoinable(
-        enrollment.ledger.member_by_host(host), extra_sans, rejoin=request.rejoin
-    )
+    below = domain_grants.parse(request.below)
+    domain_grants.require_grantable(enrollment.node, below)
+    member = enrollment.ledger.member_by_host(host)
+    if member is not None and not request.rejoin:
+        _require_domains_granted(enrollment, member, below)
+    _check_host_name_free_or_rejoinable(member, extra_sans, rejoin=request.rejoin)
     fact = facts.InviteCreated(
         invite_id=request.secret_hash,
         host=host,
@@ -99,6 +107,7 @@ def _create_single_use_invite(
         expires_at=UnixSeconds(caller.now + ttl_s),
         rejoin=request.rejoin,
         person=person,
+        below=below,
     )
     batch.append(fact, request.operator)
     row = enrollment.ledger.invite(request.secret_hash)
@@ -256,6 +265,19 @@ def open_or_close_totp_enrollment(
     return _describe_enrollment(enrollment)
 
 
+def _require_domains_granted(
+    enrollment: EnrollmentState, member: MemberRow, below: tuple[str, ...]
+) -> None:
+    """Keep an invite for a host that has joined from counting as done while it lacks a domain."""
+    granted = domain_grants.find(enrollment.ledger, member)
+    if missing := [domain for domain in below if domain not in granted]:
+        options = " ".join(f"--below {domain}" for domain in missing)
+        raise errors.AlreadyEnrolledError(
+            f"{member.host} is already an active host, but was not granted {', '.join(missing)}",
+            hint=f"certmesh host names {member.host} {options}",
+        )
+
+
 def _check_host_name_free_or_rejoinable(
     member: MemberRow | None, extra_sans: tuple[str, ...], *, rejoin: bool
 ) -> None:
@@ -297,6 +319,7 @@ def _build_invite_view(
         primary=_get_primary(enrollment),
         rejoin=row.rejoin,
         person=row.person,
+        below=row.below,
     )
 
 

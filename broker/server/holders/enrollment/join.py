@@ -8,7 +8,7 @@ from broker.common import errors
 from broker.common.settings import advertised_addresses
 from broker.common.text import quote_if_unprintable
 from broker.common.units import UnixSeconds
-from broker.server.authority.names import host_domain, owners
+from broker.server.authority.names import domain_grants, host_domain, owners
 from broker.server.authority.names.name_registry import require_member_names_unused
 from broker.server.authority.signing import issue
 from broker.server.engine.core.batch import Batch
@@ -147,6 +147,7 @@ def _enroll_host_or_queue_for_approval(
     reusable.record_child(enrollment.ledger, batch, credential.invite)
     mark_join_credential_used(batch, credential, csr.key_hash, subject.member_id)
     _append_member_joined_to_journal(batch, subject, endpoint, credential.method)
+    _grant_invited_domains(enrollment, batch, subject, credential.invite)
     issue.record_first_certificate(batch, csr, subject, issued)
     return _build_join_reply(enrollment, mesh, host, issued=issued, member_id=subject.member_id)
 
@@ -265,10 +266,12 @@ def _issue_after_approval(
     )
     _use_invite_after_approval(enrollment, batch, row, subject)
     name_conflicts.replace_member(enrollment, batch, conflict)
-    _assign_owner(enrollment, batch, subject, conflict, enrollment.ledger.invite(row.invite_id))
+    invite = enrollment.ledger.invite(row.invite_id)
+    _assign_owner(enrollment, batch, subject, conflict, invite)
     _append_member_joined_to_journal(
         batch, subject, endpoint, row.method, approval_id=row.approval_id
     )
+    _grant_invited_domains(enrollment, batch, subject, invite)
     issue.record_first_certificate(batch, csr, subject, issued)
     return _build_join_reply(enrollment, mesh, row.host, issued=issued, member_id=subject.member_id)
 
@@ -330,6 +333,16 @@ def _assign_owner(
         replaced_id=conflict.member_id if conflict and conflict.active else "",
         invited=origin.person if origin else "",
     )
+
+
+def _grant_invited_domains(
+    enrollment: EnrollmentState,
+    batch: Batch,
+    subject: issue.CertificateSubject,
+    invite: InviteRow | None,
+) -> None:
+    below = invite.below if invite else ()
+    domain_grants.grant(enrollment.node, batch, subject.member_id, subject.host, below, "invite")
 
 
 def _append_member_joined_to_journal(

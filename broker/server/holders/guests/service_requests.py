@@ -2,7 +2,8 @@
 
 A request is a row in the approval queue: `host` is the service, `source` the member, and `sans` the
 names that are missing. Approving it grants the names in the same transaction, so an approved row
-authorizes nothing later, and a name that an operator removes stays removed.
+authorizes nothing later, and a name that an operator removes stays removed. A request
+that the member's domain covers (see `domain_grants`) is granted at once and never enters the queue.
 """
 
 import hashlib
@@ -14,7 +15,7 @@ from broker.common import errors
 from broker.common.display.formatting import short_id
 from broker.common.text import truncate
 from broker.common.units import UnixSeconds
-from broker.server.authority.names import shared_names
+from broker.server.authority.names import domain_grants, shared_names
 from broker.server.authority.names.shared_names import SharedName
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
@@ -36,7 +37,7 @@ from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.events import WorkAvailable
 from broker.wire.hosts.approval import SERVICE_METHOD, DecideApproval
 from broker.wire.ids import Service
-from broker.wire.journal.facts import ApprovalExpired, ApprovalRequested
+from broker.wire.journal.facts import ApprovalExpired, ApprovalRequested, NameTaken
 
 REQUEST_QUOTA = RateQuota(16, 600_000)
 """New requests per member. It limits the journal rows if a decider denies each one at once."""
@@ -66,15 +67,12 @@ def require_names_granted(
         NameNotAllowedError: A name violates the policy or is in use.
         ThrottledError: The member has made too many requests.
     """
-    names = tuple(dict.fromkeys(canonicalize_sans(request.names)))
-    if not names and request.unless_names_match:  # a `cert add` that asks for no names
+    if not request.names and request.unless_names_match:  # a `cert add` that asks for no names
         cancel_pending(guests, batch, member.member_id, request.label)
-    if not names and request.use != "client":
+    if not request.names and request.use != "client":
         return
     guest = guests.ledger.find_service(member.member_id, request.label)
-    if not names and guest is None:
-        domain = guests.node.require_active_primary_role().domain
-        names = (make_tls_server_name(request.label, domain),)
+    names = _list_requested_names(guests, request, guest)
     missing = tuple(name for name in names if guest is None or name not in guest.names)
     service = ServiceRequest(member.member_id, guest.use if guest else request.use or "server")
     key = hashlib.sha256(encode_untagged_struct(service) + "\n".join(sorted(names)).encode())
@@ -86,7 +84,15 @@ def require_names_granted(
     if row is not None and row.state == "denied" and row.expires_at > caller.now:
         raise _make_denial(row, guest)
     sharings = _check_grantable(guests, caller, request.label, service, guest, missing)
-    if row is None or row.state != "pending" or row.expires_at <= caller.now:
+    remark = ""
+    if domain_grants.find(guests.ledger, member):
+        params = grants.NewGuestParams(
+            request.label, missing, service.use, host_id=member.member_id
+        )
+        remark = _take_names(guests, batch, caller, member, params)
+        if not remark:
+            return
+    if row is None or not _is_waiting(row, caller.now):
         _check_member_may_ask(guests, caller, member)
         cancel_pending(guests, batch, member.member_id, request.label)
         ttl_s = min(guests.settings.enrollment.approval_ttl.s, TTL_S_MAX)
@@ -104,12 +110,52 @@ def require_names_granted(
             mesh_port=0,
             enroll_port=0,
             expires_at=UnixSeconds(caller.now + ttl_s),
-            note=_build_note(member.host, service.use, missing, sharings),
+            note=_build_note(member.host, service.use, missing, sharings, remark),
         )
         batch.append(fact, member.host)
         batch.publish(WorkAvailable(Service.APPROVAL))
-        raise _make_pending_error(fact, sharings)
-    raise _make_pending_error(row, sharings)
+        raise _make_pending_error(fact, sharings, remark)
+    raise _make_pending_error(row, sharings, remark)
+
+
+def _is_waiting(row: ApprovalRow, now: UnixSeconds) -> bool:
+    return row.state == "pending" and row.expires_at > now
+
+
+def _list_requested_names(
+    guests: GuestState, request: IssueServiceCertificate, guest: GuestRow | None
+) -> tuple[str, ...]:
+    """Return the names in the request. A new client service has a default name."""
+    if request.names or guest is not None:
+        return tuple(dict.fromkeys(canonicalize_sans(request.names)))
+    domain = guests.node.require_active_primary_role().domain
+    return (make_tls_server_name(request.label, domain),)
+
+
+def _take_names(
+    guests: GuestState,
+    batch: Batch,
+    caller: Caller,
+    member: MemberRow,
+    params: grants.NewGuestParams,
+) -> str:
+    """Grant the names if the member's domains cover them all, and otherwise return why not."""
+    label = params.label
+    objection = "it does not cover client certificates"
+    if params.use == "server":
+        new_label = "" if guests.ledger.find_service(member.member_id, label) else label
+        objection = domain_grants.find_objection(
+            guests.node, caller, member, new_label, params.names
+        )
+    if objection:
+        return f"the domain grant of {member.host} does not apply: {objection}"
+    _add_names(guests, batch, caller, params, member.host)
+    domains = domain_grants.find(guests.ledger, member)
+    for name in params.names:
+        grant_id = domains[domain_grants.get_domain(name)].grant_id
+        batch.append(NameTaken(grant_id, member.host, label, name), member.host)
+    cancel_pending(guests, batch, member.member_id, label)
+    return ""
 
 
 def cancel_pending(guests: GuestState, batch: Batch, member_id: str, label: str) -> None:
@@ -138,17 +184,22 @@ def grant_approved_names(
             f"{row.source}, which made this request, is no longer a member",
             hint=f"certmesh approval deny {short_id(row.approval_id)}",
         )
-    guest = guests.ledger.find_service(member.member_id, row.host)
+    params = grants.NewGuestParams(
+        row.host, row.sans, service.use, host_id=service.member_id, share=decision.share
+    )
+    _add_names(guests, batch, caller, params, decision.operator)
+
+
+def _add_names(
+    guests: GuestState, batch: Batch, caller: Caller, params: grants.NewGuestParams, actor: str
+) -> None:
+    """Create a service with these names, or add them to the one that exists."""
+    guest = guests.ledger.find_service(params.host_id, params.label)
     if guest is None:
-        params = grants.NewGuestParams(row.host, row.sans, service.use, host_id=service.member_id)
-        grants.create_guest(
-            guests, batch, caller, replace(params, share=decision.share), decision.operator
-        )
-    elif not set(row.sans) <= set(guest.names):
-        changed = replace(guest, names=(*guest.names, *row.sans))
-        grants.update_names_and_lifetime(
-            guests, batch, caller, changed, decision.operator, share=decision.share
-        )
+        grants.create_guest(guests, batch, caller, params, actor)
+    elif not set(params.names) <= set(guest.names):
+        changed = replace(guest, names=(*guest.names, *params.names))
+        grants.update_names_and_lifetime(guests, batch, caller, changed, actor, share=params.share)
 
 
 def _check_grantable(
@@ -183,23 +234,25 @@ def _check_member_may_ask(guests: GuestState, caller: Caller, member: MemberRow)
 
 
 def _build_note(
-    host: str, use: GuestUse, names: tuple[str, ...], sharings: list[SharedName]
+    host: str, use: GuestUse, names: tuple[str, ...], sharings: list[SharedName], remark: str
 ) -> str:
     note = f"approving lets the host {host} obtain {use} certificates for these names"
     if domains := [n.removeprefix(WILDCARD_PREFIX) for n in names if n.startswith(WILDCARD_PREFIX)]:
         note += f"; a wildcard covers every host directly under {', '.join(domains)}"
     ordered = sorted(sharings, key=lambda one: not one.needs_consent)
-    return "; ".join((note, *(one.describe() for one in ordered)))[:NOTE_LENGTH_MAX]
+    parts = (note, *(one.describe() for one in ordered), remark)
+    return "; ".join(filter(None, parts))[:NOTE_LENGTH_MAX]
 
 
 def _make_pending_error(
-    request: ApprovalRow | ApprovalRequested, sharings: list[SharedName]
+    request: ApprovalRow | ApprovalRequested, sharings: list[SharedName], remark: str
 ) -> errors.ApprovalPendingError:
     names = truncate(", ".join(request.sans), NAMES_TEXT_LENGTH_MAX)
     shared = next((f"; {one.describe()}" for one in sharings if one.needs_consent), "")
     command = f"approval approve {short_id(request.approval_id)}{' --share' if shared else ''}"
     return errors.ApprovalPendingError(
-        f"the request of service {request.host} for {names} needs approval{shared}",
+        f"the request of service {request.host} for {names} needs approval{shared}"
+        + (f"; {remark}" if remark else ""),
         hint=f"on the CA: certmesh {command}",
     )
 

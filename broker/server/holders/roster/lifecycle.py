@@ -21,7 +21,7 @@ from broker.common.clock import boottime_ms
 from broker.common.runtime.files import fsync_directory
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
-from broker.server.authority.names import host_domain
+from broker.server.authority.names import domain_grants, host_domain
 from broker.server.authority.names.name_registry import require_member_names_unused
 from broker.server.authority.revocation.record import record_revocation
 from broker.server.cluster.failover.gossip import verify_signed_member_name
@@ -276,7 +276,7 @@ def rename_member(
         raise errors.ConflictError(
             f"{request.host} has already been renamed to {new}", already=True
         )
-    member = _require_active_member(roster, request.host)
+    member = require_active_member(roster, request.host)
     _reject_key_holder_rename(member)
     _check_host_name_free(roster, member, new)
     fact = _build_rename_record(mesh, member, new)
@@ -304,7 +304,7 @@ def change_member_sans(
     """
     mesh = roster.node.require_active_primary_role()
     roster.node.require_no_other_primary_possible(caller.now_ms)
-    member = _require_active_member(roster, request.host)
+    member = require_active_member(roster, request.host)
     sans = _apply_san_changes(member, request)
     require_sans_allowed(mesh.policy, mesh.domain, sans)
     if added := [san for san in sans if san not in member.sans]:
@@ -328,7 +328,7 @@ def request_member_renewal(
         ConflictError: It is due already, or has expired.
     """
     roster.node.require_active_primary_role()
-    member = _require_active_member(roster, request.host)
+    member = require_active_member(roster, request.host)
     found = roster.ledger.certificate(member.current_serial)
     if found is None or found[1].not_after <= caller.now:
         raise errors.ConflictError(
@@ -352,7 +352,7 @@ def start_renewal(roster: RosterState, batch: Batch, member: MemberRow) -> None:
     batch.publish(WorkAvailable(Service.RENEWAL))
 
 
-def _require_active_member(roster: RosterState, host: str) -> MemberRow:
+def require_active_member(roster: RosterState, host: str) -> MemberRow:
     member = roster.ledger.member_by_host(host)
     if member is None:
         raise errors.NotFoundError(f"no active host named {host!r}", hint="certmesh host list")
@@ -362,7 +362,8 @@ def _require_active_member(roster: RosterState, host: str) -> MemberRow:
 def _build_member_view(roster: RosterState, caller: Caller, member: MemberRow) -> wire.MemberView:
     certificate = roster.ledger.certificate(member.current_serial)
     line = build_member_summary(roster, member, certificate[1] if certificate else None, caller.now)
-    return wire.MemberView(member=replace(line, sans=member.sans), certificates=())
+    below = domain_grants.describe(roster.ledger, member)
+    return wire.MemberView(member=replace(line, sans=member.sans), certificates=(), below=below)
 
 
 def _apply_san_changes(member: MemberRow, request: wire.ChangeMemberSANs) -> tuple[str, ...]:

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from broker.common.errors import ConflictError, NotFoundError
 from broker.common.text import TEXT_LENGTH_MAX
 from broker.common.units import UnixSeconds
-from broker.server.authority.names import guest_text
+from broker.server.authority.names import domain_grants, guest_text
 from broker.server.authority.revocation import lost_entries, unknown_certificates
 from broker.server.authority.revocation.record import record_revocation, require_recorded
 from broker.server.authority.signing import expiry_dates
@@ -197,6 +197,7 @@ def get_member(
         invite_pattern=invite.pattern if invite else "",
         ca_key=theft_reviews.get_custody(roster.ledger, member),
         alert_secrets=alert_secrets.describe(roster.node, member),
+        below=domain_grants.describe(roster.ledger, member),
         replacement=replacement.list_steps(roster.node, member),
         predecessor=replacement.list_predecessor_steps(roster.ledger, member, caller.now),
         certificates=tuple(

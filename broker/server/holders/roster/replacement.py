@@ -141,6 +141,9 @@ def _iter_rejoin_steps(host: LostHost) -> Iterator[ReplacementStep]:
     if names := _list_extra_names(host.mesh, member):
         yield _on_key_holder("host", "names", member.host, *_repeat("--add", names))
     yield from _iter_setup_steps(host)
+    if domains := dict.fromkeys(row.domain for row in ledger.list_domain_grants(member.member_id)):
+        note = "only if it should take names without an approval again"
+        yield _on_key_holder("host", "names", member.host, *_repeat("--below", domains), note=note)
     if member.role != "member" or _is_removed_standby(ledger, member):
         note = "only if it should hold the CA key again"
         if ledger.is_shared:

@@ -117,7 +117,7 @@ def _set_enrollment_open(
 
 
 _INSERT_INVITE = """INSERT INTO invites (sequence, invite_id, host, sans, expires_at, created_at,
-    term, rejoin, parent, person) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"""
+    term, rejoin, parent, person, below) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"""
 
 
 def apply_invite_created(
@@ -125,10 +125,11 @@ def apply_invite_created(
 ) -> None:
     """Insert an open invite, bound to the term in which it was created."""
     sans = sql_common.encode_json_column(fact.sans)
+    below = sql_common.encode_json_column(fact.below)
     invite = (fact.invite_id, fact.host, sans, fact.expires_at, ctx.at, ctx.term)
     db.execute(
         sql_common.add_on_conflict_clause_if_merged(_INSERT_INVITE, ctx),
-        (ctx.sequence, *invite, fact.rejoin, fact.parent, fact.person),
+        (ctx.sequence, *invite, fact.rejoin, fact.parent, fact.person, below),
     )
 
 
@@ -280,7 +281,7 @@ _SELECT_MESH = """SELECT mesh_id, name, domain, pin, enrollment_open, policy, cr
 
 _SELECT_INVITE = """SELECT invite_id, host, sans, expires_at, state, member_id, key_hash,
     created_at,
-    term, rejoin, parent, person FROM invites"""
+    term, rejoin, parent, person, below FROM invites"""
 
 
 _SELECT_SINGLE_USE = f"{_SELECT_INVITE} WHERE parent = ''"

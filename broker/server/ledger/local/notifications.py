@@ -32,6 +32,7 @@ _ALERT_EVENT_TAGS = [
         facts.FailoverPromoted,
         facts.ACMEAccountBoundToGuest,
         facts.InviteUsed,
+        facts.NameTaken,
     )
 ]
 _EVENTS_AFTER = f"""SELECT sequence, term,

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from broker.server.ledger import sql_common
 from broker.server.ledger.backend import Connection
+from broker.server.ledger.features.domain_grants import remember_member_names
 from broker.server.ledger.projections.guests import revoke_services_of_member
 from broker.server.ledger.projections.revocations import block_keys_if_compromised
 from broker.wire.journal import facts
@@ -56,6 +57,7 @@ def apply_member_renamed(
     db: Connection, fact: facts.MemberRenamed, ctx: sql_common.JournalRowContext
 ) -> None:
     """Change a member's host name and SANs. The last writer wins."""
+    remember_member_names(db, fact)
     sql_common.index_journal_row_by_holder(db, fact.member_id, ctx.sequence)
     row = db.execute(
         _ENDPOINT_BEFORE_RENAME, (fact.member_id, ctx.logical_time.sort_key)

@@ -1,4 +1,4 @@
-"""One-time alerts for new hosts, new ACME accounts and merge conflicts.
+"""One-time alerts for new hosts, new ACME accounts, taken names and merge conflicts.
 
 Every new ACME account of a guest raises an alert, because its EAB key is stored in a file that
 others may have read. Accounts that an operator approved explicitly are exempt.
@@ -20,7 +20,7 @@ from broker.server.monitoring.notifications.logic.alerts import (
     sanitize_line,
 )
 from broker.server.monitoring.notifications.state import NotificationState
-from broker.wire.journal.facts import ACMEAccountBoundToGuest, InviteUsed
+from broker.wire.journal.facts import ACMEAccountBoundToGuest, InviteUsed, NameTaken
 from broker.wire.journal.records.failover import (
     GAP_RULE,
     RECOVERY_RULES,
@@ -71,6 +71,24 @@ def record_join_alert(
         text = f"invite {short_id(invite.invite_id)} for {invite.pattern}, at {addresses}"
         detail = sanitize_line(text, DETAIL_LENGTH_MAX)
         alert = Alert(JOIN_EVENT, fact.invite_id, member.host, now, detail=detail)
+        batch.run_unreplicated_ledger_write(
+            partial(Ledger.save_alert, alert=AlertRow(*alert.database_column_values))
+        )
+    return True
+
+
+NAME_EVENT: NoticeEvent = "name.taken"
+
+
+def record_taken_name_alert(
+    notifications: NotificationState, batch: Batch, fact: NameTaken, now: UnixSeconds
+) -> bool:
+    """Record an alert for a name that a host took without approval; return whether one applies."""
+    if not outbox.is_event_enabled(notifications, NAME_EVENT):
+        return False
+    if notifications.ledger.count_alerts(NAME_EVENT) < ALERTS_PER_EVENT_MAX:
+        detail = sanitize_line(f"{fact.name} for its service {fact.label}", DETAIL_LENGTH_MAX)
+        alert = Alert(NAME_EVENT, fact.name, fact.host, now, detail=detail)
         batch.run_unreplicated_ledger_write(
             partial(Ledger.save_alert, alert=AlertRow(*alert.database_column_values))
         )

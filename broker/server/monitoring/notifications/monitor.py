@@ -120,6 +120,8 @@ def _record_alert_for_journal_event(
         return alert_sources.record_new_acme_account_alert(notifications, batch, fact, now)
     if isinstance(fact, facts.InviteUsed):
         return alert_sources.record_join_alert(notifications, batch, fact, now)
+    if isinstance(fact, facts.NameTaken):
+        return alert_sources.record_taken_name_alert(notifications, batch, fact, now)
     return isinstance(fact, facts.FailoverPromoted) and _record_promotion_alert(
         notifications, batch, fact, sequence, now
     )

@@ -113,7 +113,9 @@ def _digest_values(sharing: SharingState, feature: shared.SharedFeature) -> dict
             digests[key] = str(split_host_and_port(value)[1])
         elif key in COMPARED_KEYS:
             if key == "notify.on":  # its default must match that of a release without these events
-                value = tuple(event for event in value if not event.startswith("problem."))
+                value = tuple(
+                    event for event in value if not event.startswith(("problem.", "name."))
+                )
             text = repr(sorted(value) if isinstance(value, tuple) else value)
             digests[key] = f"{zlib.crc32(text.encode()):08x}"
     return digests

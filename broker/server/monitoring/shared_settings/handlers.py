@@ -16,7 +16,7 @@ from broker.server.engine.peers import standby_levels
 from broker.server.monitoring.shared_settings import apply, feature_reports, lent_targets, store
 from broker.server.monitoring.shared_settings.state import SharingState
 from broker.wire.ids import Service
-from broker.wire.journal.facts import MemberDutiesChanged
+from broker.wire.journal.facts import MemberDutiesChanged, NameTaken
 from broker.wire.journal.records.settings import SettingsShared
 from broker.wire.monitoring import sharing as wire
 from broker.wire.reasons import Reason
@@ -52,6 +52,8 @@ def share_settings(
     # Release 0.3.0 would reject all of [notify]. The events came with the hosts' duties.
     if isinstance(events, tuple | list) and any(name.startswith("problem.") for name in events):
         standby_levels.require_support(sharing.node, "the problem.* events", MemberDutiesChanged)
+    if isinstance(events, tuple | list) and "name.taken" in events:
+        standby_levels.require_support(sharing.node, "the event name.taken", NameTaken)
     records = [_build_record(sharing, name, c, keys, mesh.mesh_id) for name, c in changed.items()]
     for record in records:
         batch.append(record, request.operator)

@@ -19,7 +19,7 @@ class InviteCreated(JournalRecord, frozen=True, tag="invite.created"):
     """A single-use invite for one host was created. `invite_id` is the SHA-256 of its secret.
 
     If `parent` is set, the invite stands for one use of that reusable invite, and has no secret.
-    `person` becomes the owner of the host.
+    `person` becomes the owner of the host, which is granted the domains in `below`.
     """
 
     invite_id: ids.Hex
@@ -29,6 +29,7 @@ class InviteCreated(JournalRecord, frozen=True, tag="invite.created"):
     rejoin: bool = False
     parent: ids.Hex = ""
     person: ids.Text = ""
+    below: tuple[ids.Host, ...] = ()
 
 
 class ReusableInviteCreated(JournalRecord, frozen=True, tag="invite.reusable_created"):

@@ -41,6 +41,8 @@ EXPIRY_MARGIN_S = 300
 MEMBER_KIND = "member"
 HOST_CERTIFICATE_KIND = "host-cert"
 """A host certificate that was revoked without its host, until no grace period could cover it."""
+GRANT_KIND = "grant"
+"""A withdrawn standing grant. It has a list of its own, so that it displaces no API token."""
 SERIALS_LIST = "serial"
 OUTGROWN_LIST = "outgrown"
 """The names of a bundle's two lists of serials. Every other list is named after its kind."""

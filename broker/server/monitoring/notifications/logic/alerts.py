@@ -23,6 +23,7 @@ ONE_SHOT_EVENTS: tuple[NoticeEvent, ...] = (
     "revocation.recovered",
     "guest.registered",
     "member.joined",
+    "name.taken",
     "redundancy.restored",
     "problem.resolved",
 )

@@ -196,6 +196,14 @@ TEXTS: Mapping[NoticeEvent, AlertText] = MappingProxyType(
             hint="if you do not know it: certmesh host show {host}, then certmesh invite revoke "
             "ID and certmesh host revoke {host}",
         ),
+        "name.taken": AlertText(
+            severity="info",
+            summary="{host} took the name {detail}",
+            many="hosts took {count} names without an approval",
+            impact="Clients that trust this CA accept a host under each name that it takes.",
+            hint="certmesh host show HOST lists the names; if you did not expect one: certmesh "
+            "host names HOST --remove-below DOMAIN, and certmesh cert revoke SERVICE@HOST",
+        ),
         "problem.raised": AlertText(
             severity="warning",
             summary="{detail}",

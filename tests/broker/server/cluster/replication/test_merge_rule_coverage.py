@@ -8,7 +8,7 @@ RESOLVED_ELSEWHERE = {
         invite.created invite.reusable_created approval.pending token.created worker.enrolled
         ssh.authority_published ssh.host_certified ssh.user_certified ssh.host_keys_proven
         login.registered login.used acme.ordered request.forwarded merge.adopted merge.reviewed
-        join.refused notify.targets_lent""",
+        join.refused notify.targets_lent domain.name_taken""",
     "taking access away wins": """
         certificate.revoked guest.revoked token.revoked worker.revoked worker.bound ssh.revoked
         ssh.label_revoked login.blocked login.unblocked acme.authorized acme.refused""",
@@ -23,7 +23,7 @@ RESOLVED_ELSEWHERE = {
     "a merged record is ignored": "ssh.authority_retired",
     "see withdrawals and guest_conflicts": """
         guest.created guest.changed guest.certified acme.account_ended dashboard.granted
-        dashboard.withdrawn access.ended""",
+        dashboard.withdrawn access.ended domain.granted grant.withdrawn""",
     "only one rollover is open; see find_ca_rollover_conflicts": """
         ca.rollover_started ca.rollover_finished ca.rollover_aborted ca.rollover_retired""",
 }

@@ -1,0 +1,43 @@
+"""Journal records about standing grants, which have a random ID and can only be withdrawn."""
+
+from broker.wire.base import JournalRecord
+from broker.wire.ids import Hex, Host, Text
+
+
+class DomainGranted(JournalRecord, frozen=True, tag="domain.granted"):
+    """An operator let a member take unused service names below `domain` without an approval."""
+
+    grant_id: Hex
+    member_id: Hex
+    host: Host
+    domain: Host
+
+    @property
+    def subject(self) -> str:
+        return make_domain_subject(self.member_id, self.domain)
+
+
+class NameTaken(JournalRecord, frozen=True, tag="domain.name_taken"):
+    """A member used its domain grant to get `name` for its service `label`."""
+
+    grant_id: Hex
+    host: Host
+    label: Host
+    name: Host
+
+
+class GrantWithdrawn(JournalRecord, frozen=True, tag="grant.withdrawn"):
+    """A standing grant was permanently withdrawn. `what` describes it for the audit log.
+
+    In a merge, it also ends the grants with the same `subject` that its primary had not seen, so
+    it is written even if no grant is known. `grant_id` is then empty. `subject` is empty if a merge
+    or a recovery wrote the record, because that is no new decision.
+    """
+
+    grant_id: Hex
+    what: Text
+    subject: Text = ""
+
+
+def make_domain_subject(member_id: str, domain: str) -> str:
+    return f"domain:{member_id}:{domain}"
