@@ -17,7 +17,7 @@ import hypothesis
 import msgspec
 import pytest
 
-from broker.common.host import resolver
+from broker.common.host import addresses, resolver
 from broker.common.runtime.logfile import LogFile
 from broker.common.runtime.logs import setup_logs
 from broker.common.runtime.paths import Paths, resolve_node_paths
@@ -153,6 +153,13 @@ def dns_zone() -> Iterator[dict[str, set[str]]]:
     zone: dict[str, set[str]] = {}
     with mock.patch.object(resolver, "resolve_name", lambda name: frozenset(zone.get(name, ()))):
         yield zone
+
+
+@pytest.fixture(autouse=True)
+def _no_lan() -> Iterator[None]:
+    """Keep commands in the test's process from sending mDNS queries on this machine's network."""
+    with mock.patch.object(addresses, "list_lan_interfaces", dict):
+        yield
 
 
 @pytest.fixture(autouse=True)

@@ -70,7 +70,7 @@ from broker.server.holders.ssh import authority as ssh_authority
 from broker.server.holders.ssh import hosts as ssh_hosts
 from broker.server.holders.ssh import revocation as ssh_revocation
 from broker.server.holders.ssh import users as ssh_users
-from broker.server.monitoring.health import deployments
+from broker.server.monitoring.health import deployments, local_names
 from broker.server.monitoring.notifications import outbox
 from broker.server.monitoring.shared_settings import handlers as sharing_requests
 from broker.server.monitoring.shared_settings import reporters
@@ -114,6 +114,7 @@ HANDLERS = collect_declared_handlers(
     renewal_requests,
     service_renewals,
     service_page,
+    local_names,
     checklist,
     guest_requests,
     guest_probes,

@@ -109,6 +109,7 @@ class Service(StrEnum):
     """The kinds of process that connect to the broker. Each handler lists those that it accepts."""
 
     ACME = "acme"
+    ANNOUNCER = "announcer"
     APPROVAL = "approval"
     CONSOLE = "console"
     FAILOVER = "failover"

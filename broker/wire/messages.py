@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from broker.wire import api, base, events, node
 from broker.wire.authority import ca, key_slots, policy, recovery_kit, rollover, root_key
 from broker.wire.base import Body, Message, Reply, Request
-from broker.wire.certificates import acme, deployments, guests, inventory, service_page
+from broker.wire.certificates import acme, deployments, guests, inventory, local_names, service_page
 from broker.wire.cluster import (
     audit,
     backup,
@@ -32,7 +32,7 @@ from broker.wire.revocation import reports as revocation_reports
 _MODULES = (
     *(base, node),
     *(ca, key_slots, policy, recovery_kit, rollover, root_key),
-    *(acme, deployments, guests, inventory, service_page),
+    *(acme, deployments, guests, inventory, local_names, service_page),
     *(audit, backup, backup_copies, copy_transfer, failover, failover_probes),
     *(forwarding, reclaim, replication, twins),
     *(approval, enrollment, renewal, roster),

@@ -22,6 +22,7 @@ from broker.cli.commands.login.command import LoginEnabled, LoginSetup
 from broker.cli.commands.trust.check import TrustCheckResult
 from broker.cli.node.service_dns import DNSNote
 from broker.common.certfiles.describe import Description
+from broker.common.display.name_resolution import NameResolution
 from broker.common.units import UnixSeconds
 from broker.wire import console_api, node
 from broker.wire.authority import ca, cross_sign_and_migrate, policy, rollover
@@ -247,7 +248,7 @@ ANSWERS: dict[str, Shape] = {
             None,
             {"service": str, "not_after": UnixSeconds, "files": str, "served": str, "setup": str}
             | {"advice": str, "settings": str, "changes": list[str], "dns": list[DNSNote]}
-            | {"site_lines": str, "reason": str}
+            | {"site_lines": str, "reason": str, "local_names": list[NameResolution]}
             | CHANGED,
         ),
     ),
@@ -256,11 +257,14 @@ ANSWERS: dict[str, Shape] = {
     "cert-list-services": (None, {"services": list[MESH_SERVICE]}),  # type: ignore[valid-type]  # created by defstruct
     "cert-show-service": (
         MESH_SERVICE,
-        dict.fromkeys(("refusal", "add_command"), make_optional_field_type(str)) | SITES,
+        dict.fromkeys(("refusal", "add_command"), make_optional_field_type(str))
+        | SITES
+        | {"resolution": list[NameResolution]},
     ),
     "cert-dns": (
         None,
-        {"names": list[dict[str, str]], "records": dict[str, list[str]], "unknown": list[str]},
+        {"names": list[dict[str, str]], "records": dict[str, list[str]], "unknown": list[str]}
+        | {"unannounced": list[str]},
     ),
     "cert-grant": (guests.GuestView, CHANGED),
     "cert-revoke-service": (None, {"service": str, "host": str} | CHANGED),

@@ -170,7 +170,8 @@ class LocalRenewalRunner(msgspec.Struct):
         report = self.deployer.build_deployment_report()
         if self.services is not None:
             services = self.services.list_reports() if self.is_monitor() else None
-            report = msgspec.structs.replace(report, deployments=services)
+            names = self.services.list_announced()
+            report = msgspec.structs.replace(report, deployments=services, local_names=names)
         if self.ctx.settings.ssh.enabled:
             report = msgspec.structs.replace(
                 report, ssh=self._ssh.report if self._ssh else UNCHECKED

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
-from broker.cli.node import service_dns
+from broker.cli.node import local_names, service_dns
 from broker.common.display import wildcards
 from broker.common.host import service_files
 
@@ -18,5 +18,9 @@ def check_service_names(node: DoctorContext) -> Iterator[Finding]:
     servers = service_dns.read_servers(node.settings, directory)
     if wildcards.list_problems(name for one in servers for name in one.names):
         yield Finding(NAME, "note", wildcards.REJECTION, wildcards.REMEDY)
-    for note in service_dns.find_notes(servers):
+    for note in service_dns.find_service_notes(servers):
         yield Finding(NAME, "note", note.detail, note.hint)
+    services = service_dns.list_local_names(directory)
+    for one in local_names.check(node.paths, node.settings, services):
+        if one.hint:
+            yield Finding(NAME, "note", f"{one.name} {one.label[0]}: {one.detail}", one.hint)

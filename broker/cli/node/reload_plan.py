@@ -40,6 +40,7 @@ NON_BROKER_SECTIONS = frozenset({"check", "hook", "ocsp", "outbound", "pool", "s
 
 SECTIONS = {
     Service.ACME: frozenset({"listen", "acme", "outbound"}),
+    Service.ANNOUNCER: frozenset({"discovery"}),
     Service.APPROVAL: frozenset({"approval", "outbound"}),
     Service.RENEWAL: frozenset({"check", "renewal", "renewal.probe", "ssh"}),
     Service.REMOTE_RENEWAL: frozenset({"renewal"}),

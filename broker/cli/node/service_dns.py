@@ -11,17 +11,18 @@ from typing import NamedTuple
 import msgspec
 
 from broker.cli.node.certificates import read_leaf_summary, read_leaf_use
-from broker.common.deploy.service import list_configs
+from broker.common.deploy.service import ServiceDescription, list_configs
 from broker.common.display import wildcards
 from broker.common.display.dns_records import format_address_record
+from broker.common.display.name_resolution import SEVERAL_LABELS, NameResolution
 from broker.common.host import resolver
 from broker.common.host.addresses import detect_addresses, is_local_address, normalize_ip
 from broker.common.settings.advertised_addresses import choose_advertised_addresses, is_routable
 from broker.common.settings.probe_target import WILDCARD_LABEL, parse_tls_probe_target
 from broker.common.settings.sections import Settings
+from broker.wire.certificates.local_names import SUFFIX, is_announceable
 from broker.wire.hostname import is_ip_address
 
-MDNS_SUFFIX = ".local"
 _PLACEHOLDER = re.compile(r"[0-9a-f]{32}\.")
 """The CA adds a name that begins with an ID to a certificate that would have only addresses."""
 
@@ -71,6 +72,43 @@ def locate(servers: Sequence[ServiceAddresses]) -> Iterator[tuple[str, tuple[str
             yield name, addresses
 
 
+def list_local_names(
+    directory: Path, label: str = ""
+) -> list[tuple[ServiceDescription, list[str]]]:
+    """Return this host's servers, or only `label`, each with the names that mDNS could serve."""
+    servers = []
+    for config in list_configs(directory):
+        file = directory / config.label / "live" / "cert.pem"
+        if label in {"", config.label} and read_leaf_use(file) == "server":
+            names = config.source.names if config.source else read_leaf_summary(file).names
+            servers.append((config, list(filter(is_announceable, names))))
+    return servers
+
+
+def find_service_notes(servers: Sequence[ServiceAddresses]) -> list[DNSNote]:
+    """Like `find_notes`, but without the names that `local_names` looks up on the LAN."""
+    return find_notes(
+        [one._replace(names=[n for n in one.names if not is_announceable(n)]) for one in servers]
+    )
+
+
+def check_dns(server: ServiceAddresses) -> Iterator[NameResolution]:
+    """Describe the DNS names that this host's resolver knows. Clients may have another one."""
+    expected = {name: found for name, found in locate([server]) if not name.endswith(SUFFIX)}
+    names = {name.replace("*", WILDCARD_LABEL): name for name in expected}
+    for query, found in resolver.resolve_all(names).items():
+        name = names[query]
+        own = {one for one in found if is_routable(one) and is_local_address(one)}
+        if right := own or found.intersection(expected[name]):
+            yield NameResolution(name, "resolves", f"this host finds {min(right)}", min(right))
+        elif found:
+            detail = f"this host finds {min(found)}, but clients may use another DNS server"
+            yield NameResolution(name, "unknown", detail, min(found))
+        else:
+            detail = "this host finds no record, but clients may use another DNS server"
+            yield NameResolution(name, "unknown", detail)
+
+
 def find_notes(servers: Sequence[ServiceAddresses]) -> list[DNSNote]:
     """Check the names of servers on this host, unless no other machine can reach it."""
     reachable = [server for server in servers if server.host_addresses]
@@ -79,8 +117,10 @@ def find_notes(servers: Sequence[ServiceAddresses]) -> list[DNSNote]:
     notes = []
     for query, found in resolver.resolve_all(names).items():
         name = names[query]
+        if name.endswith(SUFFIX) and not is_announceable(name):
+            notes.append(_build_label_note(name, expected[name][0]))
         # A host often resolves its own name to loopback, which says nothing about its clients.
-        if found.isdisjoint(expected[name]) and not any(map(is_local_address, found)):
+        elif found.isdisjoint(expected[name]) and not any(map(is_local_address, found)):
             notes.append(_build_note(name, expected[name][0], found))
     return notes
 
@@ -93,9 +133,15 @@ def _build_note(name: str, address: str, found: frozenset[str]) -> DNSNote:
     else:
         detail = f"{name} does not resolve on this host"
         hint = f"add this DNS record: {record}"
-    if name.endswith(MDNS_SUFFIX):
-        hint = f"announce it for {address} by mDNS, as Avahi does for a machine's own name"
+    if name.endswith(SUFFIX):
+        hint = f"if that is this machine's own name, install Avahi to announce it for {address}"
     return DNSNote(name, address, detail, hint)
+
+
+def _build_label_note(name: str, address: str) -> DNSNote:
+    flat = name.removesuffix(SUFFIX).replace("*", "NAME").replace(".", "-") + SUFFIX
+    detail = f"{name} is not announced, because {SEVERAL_LABELS}"
+    return DNSNote(name, address, detail, f"use a name such as {flat}, or a DNS name")
 
 
 def _choose_addresses(

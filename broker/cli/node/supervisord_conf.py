@@ -123,6 +123,21 @@ def find_missing_programs(paths: Paths, settings: Settings) -> tuple[str, ...]:
     return tuple(sorted(required.union(_list_enabled_groups(settings)) - present))
 
 
+def lacks_program(paths: Paths, service: Service) -> bool:
+    """Return whether the user keeps a supervisord.conf that has no section for a program."""
+    try:
+        config = paths.supervisord.read_text(encoding="utf-8")
+    except (OSError, UnicodeDecodeError):
+        return False
+    return not config.startswith(GENERATED_MARKER) and service not in _HEADING.findall(config)
+
+
+def render_section(paths: Paths, settings: Settings, service: Service) -> str:
+    """Return a program's section, for a supervisord.conf that the user keeps."""
+    sections = _SECTION.split(_render_for_home(paths, settings))
+    return next(one for one in sections if one.startswith(f"[program:{service}]")).strip()
+
+
 def _list_enabled_groups(settings: Settings) -> set[str]:
     """Return those of `ON_DEMAND_GROUPS` that the settings need."""
     acme = {Service.ACME.value, Service.VALIDATOR.value} if settings.listen.acme else set()

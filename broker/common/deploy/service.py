@@ -71,6 +71,7 @@ class ServiceDescription(msgspec.Struct, frozen=True):
         backend: The HOST:PORT of the application, if `cert add` has written a proxy's site for it.
             With `container`, that is an address in the container's network.
         networks: The networks that the site admits, `any`, or none for the mesh's.
+        announced: The `.local` names that this host announces once the certificate has them.
     """
 
     label: Host
@@ -101,6 +102,7 @@ class ServiceDescription(msgspec.Struct, frozen=True):
     source: Source | None = None
     backend: _Backend = ""
     networks: Annotated[tuple[Text, ...], msgspec.Meta(max_length=NETWORKS_MAX)] = ()
+    announced: tuple[Text, ...] = ()
 
     @classmethod
     def start(cls, label: str) -> Self:
@@ -131,6 +133,7 @@ class ServiceDescription(msgspec.Struct, frozen=True):
             created="",
             helper="",
             truststore=False,
+            announced=(),
         )
 
     @property
@@ -269,6 +272,7 @@ class ServiceStatus(msgspec.Struct, frozen=True):
         is_paused: The worker has stopped retrying a failed deployment.
         source_fault_at: From when the current refusal of the source's files is reported, or 0.
         backend_down_since: When the backend stopped answering, or 0.
+        announced: Those of the description's `announced` that the live certificate has.
     """
 
     report: DeploymentReport
@@ -284,6 +288,7 @@ class ServiceStatus(msgspec.Struct, frozen=True):
     is_paused: bool = False
     source_fault_at: Count = 0
     backend_down_since: Count = 0
+    announced: tuple[Text, ...] = ()
 
     @property
     def remedy(self) -> str:

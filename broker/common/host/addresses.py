@@ -28,7 +28,11 @@ UNSTABLE_ADDRESS_FLAGS = 0x01 | 0x08 | 0x20 | 0x40
 """Temporary, duplicate, deprecated or tentative. From Linux, include/uapi/linux/if_addr.h."""
 SIOCGIFFLAGS = 0x8913
 IFF_POINTOPOINT = 0x10
-"""Interface flag that marks tunnels. From Linux, include/uapi/linux/if.h."""
+IFF_RUNNING = 0x40
+IFF_MULTICAST = 0x1000
+"""Interface flags, of which the first marks tunnels. From Linux, include/uapi/linux/if.h."""
+
+IPInterface = ipaddress.IPv4Interface | ipaddress.IPv6Interface
 
 
 def routed_addresses(targets: Iterable[str] = DEFAULT_ROUTE_TARGETS) -> tuple[str, ...]:
@@ -110,6 +114,42 @@ def list_internal_networks() -> list[str]:
     return list(dict.fromkeys(networks))
 
 
+def list_all_addresses() -> frozenset[ipaddress.IPv4Address | ipaddress.IPv6Address]:
+    """Return every address of this machine, including loopback and link-local ones."""
+    return frozenset(one.ip for found in _list_by_interface().values() for one in found)
+
+
+def list_lan_interfaces() -> dict[str, tuple[IPInterface, ...]]:
+    """Return the addresses of each connected interface that can multicast to other machines.
+
+    That leaves out tunnels and container bridges. The first address is stable and routable, and is
+    an IPv4 address if there is one.
+    """
+    unstable = set(_iter_unstable_ipv6_addresses())
+    required = IFF_RUNNING | IFF_MULTICAST
+    interfaces = {}
+    for name, found in _list_by_interface().items():
+        stable = [one for one in found if str(one.ip) not in unstable]
+        usable = [one for one in stable if advertised_addresses.is_routable(str(one.ip))]
+        flags = _read_flags(name) & (required | IFF_POINTOPOINT) if usable else 0
+        if flags == required and not _is_internal_bridge(name):
+            best = min(usable, key=lambda one: (one.version, _is_global_ipv6(str(one.ip))))
+            interfaces[name] = tuple(dict.fromkeys((best, *stable)))
+    return interfaces
+
+
+def _list_by_interface() -> dict[str, list[IPInterface]]:
+    import ifaddr  # noqa: PLC0415 (lazy import: few processes need it)
+
+    found: dict[str, list[IPInterface]] = {}
+    for adapter in ifaddr.get_adapters():
+        for one in adapter.ips:
+            text = one.ip if isinstance(one.ip, str) else one.ip[0]
+            interface = ipaddress.ip_interface((text, one.network_prefix))
+            found.setdefault(adapter.name.partition(":")[0], []).append(interface)  # as in eth0:1
+    return found
+
+
 def resolve_wildcard_bind_address(host: str) -> str:
     """Return the address to bind: `::` becomes `0.0.0.0` if dual-stack IPv6 is unavailable."""
     return (
@@ -188,13 +228,17 @@ def _is_physical_port(port: Path) -> bool:
 
 
 def _is_tunnel(interface: str) -> bool:
+    return bool(_read_flags(interface) & IFF_POINTOPOINT)
+
+
+def _read_flags(interface: str) -> int:
     request = struct.pack("16sH14x", interface.encode()[:15], 0)
     try:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
             reply = fcntl.ioctl(sock, SIOCGIFFLAGS, request)
     except OSError:
-        return False
-    return bool(struct.unpack_from("H", reply, 16)[0] & IFF_POINTOPOINT)
+        return 0
+    return int(struct.unpack_from("H", reply, 16)[0])
 
 
 def _is_global_ipv6(text: str) -> bool:

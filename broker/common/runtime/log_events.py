@@ -264,6 +264,12 @@ class EventName(StrEnum):
     """A process was rejected: version mismatch, no grant, or an invalid message."""
     LIBRARY_SPOKE = "library.spoke"
     """A third-party library logged a message."""
+    NAME_ANNOUNCED = "name.announced"
+    """This host answers for a service's `.local` name."""
+    NAME_CONFLICT = "name.conflict"
+    """Another machine answers for a service's `.local` name, so this host does not."""
+    NAME_WITHDRAWN = "name.withdrawn"
+    """This host no longer announces a `.local` name."""
 
 
 ERROR_EVENTS = frozenset(

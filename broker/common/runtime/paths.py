@@ -83,6 +83,11 @@ class Paths(msgspec.Struct, frozen=True, dict=True):
         return self.data / "membership.json"
 
     @cached_property
+    def leave_marker(self) -> Path:
+        """The file that exists while this host leaves its mesh."""
+        return self.data / "leaving.json"
+
+    @cached_property
     def locations(self) -> Path:
         """The addresses at which a key holder has run, and whether it has yielded to a copy."""
         return self.data / "locations.json"

@@ -6,6 +6,7 @@ from msgspec import Meta
 
 from broker.wire import ids, released_wording
 from broker.wire.base import Body, Reply, Request
+from broker.wire.certificates.local_names import AnnouncedNames
 from broker.wire.hosts.replacement import ServiceSetup
 from broker.wire.monitoring.problems import Action, HealthProblem
 from broker.wire.people.ssh_trust import ALLOW_MAX, AllowedRole, SSHHostReport
@@ -216,7 +217,7 @@ class HostReport(Body, frozen=True):
     `has_open_site` means that a site of its revocation check admits revoked certificates, and
     `has_verified_sites` that all have recently refused one. Only the primary sets `ssh`, because it
     sends no heartbeats. `has_hooks` means that a hook deploys its own certificate. `check_listen`
-    is the check's address, unless that is the default.
+    is the check's address, unless that is the default. `local_names` are those that it announces.
     """
 
     has_probes: bool = False
@@ -231,6 +232,7 @@ class HostReport(Body, frozen=True):
     ssh: SSHHostReport | None = None
     has_hooks: bool = False
     check_listen: CheckAddress = ""
+    local_names: AnnouncedNames = ()
 
 
 class Duties(Body, frozen=True):
@@ -306,6 +308,8 @@ class Deployment(Body, frozen=True):
     """The certificate file that another program renews, or empty if the mesh's CA issues it."""
     issuer: ids.Text = ""
     """Who issued the certificate from `source`."""
+    local_names: AnnouncedNames = ()
+    """What its host has observed about the `.local` names that it announces for it."""
 
     @property
     def key(self) -> str:

@@ -7,6 +7,7 @@ from msgspec import Meta
 from broker.wire.api import APIRequest, endpoint
 from broker.wire.base import Ack, Body, Reply, Request, with_schema_name
 from broker.wire.certificates.deployments import DeploymentReports
+from broker.wire.certificates.local_names import NAMES_MAX
 from broker.wire.cluster.signed_statements import CSROwnershipProof, SignedRenewalAuthorization
 from broker.wire.hosts.enrollment import IssuedCertificateChain
 from broker.wire.hosts.roster import AuthenticatedPeer
@@ -109,7 +110,8 @@ class ReportOwnCertificate(Request, frozen=True, tag="note-own-certificate"):
     empty. `roots` are the pins of the roots in the chain file, the certificate's own root first.
     `damage` describes a problem with the latest version on disk, which calls for a new certificate.
     `issuing` is the intermediate certificate in the chain file. `deployments` lists the node's
-    service certificates, and is None from a worker that does not monitor them.
+    service certificates, and is None from a worker that does not monitor them. `local_names`
+    are those that the services want announced.
     """
 
     present: bool
@@ -123,6 +125,7 @@ class ReportOwnCertificate(Request, frozen=True, tag="note-own-certificate"):
     issuing: DER = b""
     ssh: SSHHostReport | None = None
     deployments: DeploymentReports | None = ()
+    local_names: Annotated[tuple[Text, ...], Meta(max_length=NAMES_MAX)] = ()
 
 
 @with_schema_name("RekeyBody")

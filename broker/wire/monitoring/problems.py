@@ -313,6 +313,10 @@ class ProblemCode(StrEnum):
     MEMBER_UNKNOWN = "member.unknown"
     """A host has a certificate from this CA, but the roster lacks the host or that certificate."""
 
+    NAME_NOT_ANNOUNCED = "name.not_announced"
+    """This host does not announce a service's `.local` name, so clients may not find it."""
+    NAME_CONFLICT = "name.conflict"
+    """A machine outside the mesh answers for a `.local` name that a host is to announce."""
     NAME_WILDCARD_REJECTED = "name.wildcard_rejected"
     """Some browsers reject a wildcard among the names."""
 

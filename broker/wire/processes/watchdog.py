@@ -10,7 +10,7 @@ EXTRA_GROUP_SUFFIX = "-more"
 """Suffix of the supervisord group for a service's extra processes, which only key holders run."""
 KEY_HOLDER_GROUPS = ("approval", f"renewal{EXTRA_GROUP_SUFFIX}", "acme", "validator")
 """Supervisord groups that are needed only on a key holder."""
-ON_DEMAND_GROUPS = ("acme", "notify", "validator")
+ON_DEMAND_GROUPS = ("acme", "announcer", "notify", "validator")
 """Supervisord groups that the watchdog starts when the broker needs them."""
 
 

@@ -163,11 +163,7 @@ def _fuzz_deployment_record_file(data: bytes) -> None:
 def _fuzz_leave_marker(data: bytes) -> None:
     write_scratch_file(
         data,
-        str(
-            (get_scratch_node_paths().data / leave_cleanup.MARKER_FILE).relative_to(
-                get_scratch_dir()
-            )
-        ),
+        str(get_scratch_node_paths().leave_marker.relative_to(get_scratch_dir())),
     )
     leave_cleanup.read_leave_marker(get_scratch_node_paths())
 

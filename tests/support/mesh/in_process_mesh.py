@@ -184,6 +184,7 @@ class InProcessNode:
     ticks: PeriodicTasks
     down: bool = False
     deployments: tuple[DeploymentReport, ...] = ()
+    local_names: tuple[str, ...] = ()
 
     def ask(self, service: Service, request: Request, kind: type[R]) -> R:
         """Send a request to this node's broker and return the reply."""
@@ -242,6 +243,7 @@ class InProcessNode:
             "installed",
             "",
             deployments=self.deployments,
+            local_names=self.local_names,
         )
         self.ask(Service.RENEWAL, note, Ack)
 

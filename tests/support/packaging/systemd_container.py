@@ -26,6 +26,7 @@ cd "$1/root"
 # Without chroot, a symbolic link could lead these commands to the host's own files.
 chroot . sh -e <<'END'
 rm -f usr/sbin/policy-rc.d  # container images use this to stop packages starting services
+rm -f .dockerenv  # or it would pass for a container on a bridge network
 rm -rf etc/certmesh* var/lib/certmesh etc/systemd/system/certmesh* etc/systemd/system/*/certmesh*
 rm -rf etc/postgresql/* var/lib/postgresql/*
 for name in $(awk -F: '$3 >= 1000 && $3 < 60000 { print $1 }' etc/passwd etc/group); do

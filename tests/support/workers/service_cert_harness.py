@@ -40,8 +40,8 @@ DAY_S = 86_400
 class ServiceCertHarness:
     """A `ServiceCertManager` with a test CA that signs its requests unless `refuses` is set."""
 
-    def __init__(self, paths: Paths, settings: Settings) -> None:
-        self._created = create_test_ca(now=wall_clock_s() - DAY_S)
+    def __init__(self, paths: Paths, settings: Settings, ca=None) -> None:
+        self._created = create_test_ca(ca, now=wall_clock_s() - DAY_S)
         self._issuer, root = make_issuer_for_ca(self._created), self._created.root
         self.renew_at, self.primary = 0.667, None
         self.use = "server"

@@ -24,8 +24,8 @@ exec "$1" --no-drop-root --no-chroot --no-rlimits -f /run/avahi.conf >"$3" 2>&1
 
 
 @contextmanager
-def run_avahi_daemon(host: LabHost, log: Path) -> Iterator[None]:
-    """Run Avahi with the name `HOST.local`. Any name conflict is written to `log`."""
+def run_avahi_daemon(host: LabHost, log: Path, name: str = "") -> Iterator[None]:
+    """Run Avahi until it has its host's name, or `name` after a conflict, which `log` shows."""
     arguments = (
         find_program_or_skip_test("avahi-daemon"),
         make_env_with_library_paths()["LD_LIBRARY_PATH"],
@@ -33,5 +33,5 @@ def run_avahi_daemon(host: LabHost, log: Path) -> Iterator[None]:
     )
     log.touch()
     with host.background("sh", "-c", _SCRIPT, "sh", *arguments):
-        eventually(lambda: f"Host name is {host.name}.local" in log.read_text())
+        eventually(lambda: f"Host name is {name or host.name}.local" in log.read_text())
         yield

@@ -225,6 +225,22 @@ def test_packaged_member_runs_from_a_systemd_timer(
 
 
 @pytest.mark.long
+def test_advice_in_the_unit_opens_a_port_below_1024(
+    systemd_container: SystemdContainer, old_and_new_debs: tuple[bytes, bytes]
+) -> None:
+    run = systemd_container.check_output
+    install_certmesh(systemd_container, old_and_new_debs[0])
+    advice = re.findall(r"^#   (\w+=\w+)$", run("systemctl", "cat", "certmesh"), re.MULTILINE)
+    script = "mkdir -p $0; cat >$0/port.conf; systemctl daemon-reload"
+    drop_in = "\n".join(("[Service]", *advice)).encode()
+    run("sh", "-ec", script, "/etc/systemd/system/certmesh.service.d", given=drop_in)
+    run("certmesh", "init", "home", "--yes")
+    run("certmesh", "up", "--timeout", "3m")
+    run("certmesh", "--operator", "ann", "trust", "page", "--enable", "--port", "80")
+    assert "certmesh" in run("curl", "-sSf", "--noproxy", "*", "http://127.0.0.1/")
+
+
+@pytest.mark.long
 def test_multi_user_systemd_unit_runs_each_process_as_its_own_user(
     systemd_container: SystemdContainer, old_and_new_debs: tuple[bytes, bytes]
 ) -> None:

@@ -15,6 +15,7 @@ from broker.wire.certificates.inventory import (
     CertificatesView,
     ListCertificates,
 )
+from broker.wire.certificates.local_names import AnnouncedName
 from broker.wire.cluster.failover import NominateStandby
 from broker.wire.console_api import HookRun
 from broker.wire.hosts.approval import DecideApproval
@@ -499,6 +500,22 @@ def test_service_is_listed_as_a_service_and_never_as_a_device(
         "href", "/deployments/postfix%40mail"
     )
     expect(page.locator("#unused a")).to_have_text(["imap"])
+
+
+@pytest.mark.long
+def test_service_page_says_whether_each_name_resolves(
+    page: Page, dashboard_server: RunningDashboard
+) -> None:
+    mesh = dashboard_server.mesh
+    reported = (
+        AnnouncedName("postfix", "mail.local", "announced", "192.0.2.7"),
+        AnnouncedName("postfix", "nas.local", "taken", "192.0.2.60"),
+    )
+    names = ("mail.local", "nas.local", "mail.home.arpa", "192.0.2.7")
+    mesh.services = (replace(mesh.services[0], names=names, local_names=reported),)
+    navigate_to_path(page, "/deployments/postfix@mail")
+    states = ["resolves", "resolves to another machine", "resolution unknown"]
+    expect(page.locator("#facts .tag")).to_have_text(states)
 
 
 @pytest.mark.long

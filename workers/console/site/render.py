@@ -11,7 +11,13 @@ from functools import cache, cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from broker.common.display import backup_copies, renamed_commands, vocabulary, wildcards
+from broker.common.display import (
+    backup_copies,
+    name_resolution,
+    renamed_commands,
+    vocabulary,
+    wildcards,
+)
 from broker.common.display.formatting import (
     escape_for_terminal,
     format_date,
@@ -85,6 +91,7 @@ class TemplateRenderer:
         environment.filters.update(FILTERS)
         environment.globals["vocabulary"] = vocabulary
         environment.globals["wildcards"] = wildcards
+        environment.globals["name_resolution"] = name_resolution
         environment.globals["static"] = build_static_file_url
         return environment
 

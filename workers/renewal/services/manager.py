@@ -33,6 +33,7 @@ from broker.wire.certificates.deployments import (
     ServiceRenewals,
     judge_report,
 )
+from broker.wire.certificates.local_names import NAMES_MAX
 from broker.wire.hostname import is_dns_name
 from broker.wire.node import Membership
 from workers.renewal import probe
@@ -187,6 +188,11 @@ class ServiceCertManager:
         if len(reports) > DEPLOYMENTS_MAX:
             reports.sort(key=lambda report: judge_report(report) not in PROBLEM_STATES)
         return tuple(reports[:DEPLOYMENTS_MAX])
+
+    def list_announced(self) -> tuple[str, ...]:
+        """Return the `.local` names to announce, as of the last `list_reports`."""
+        names = {name for _, status in self._statuses.values() for name in status.announced}
+        return tuple(sorted(names)[:NAMES_MAX])
 
     def get_directory_stamp(self) -> int:
         """Return a number that changes when a command adds, changes or removes a service."""

@@ -370,6 +370,7 @@ class ServiceRenewer:
             machine.has_given_up(self._state),
             self._supplier.source_fault_at,
             backend_down_since=self._backend.down_since,
+            announced=self._list_announced(),
         )
         before = self._status
         report = status.report
@@ -383,7 +384,16 @@ class ServiceRenewer:
         with contextlib.suppress(OSError):
             reports.save(self._directory, status)
             self.unsaved_report = None
-        return report != before.report
+        return report != before.report or status.announced != before.announced
+
+    def _list_announced(self) -> tuple[str, ...]:
+        """Return the names to announce. A service that the CA has ended gives them up."""
+        live = self._deployer.store.load_live_certificate() if self._config.announced else None
+        if live is None or live.is_client:
+            return ()
+        if self._renewal.error and is_serial_revoked(self._crl_file, int(live.serial, 16)):
+            return ()
+        return tuple(name for name in self._config.announced if name in live.sans)
 
     def _iter_faults(self, record: DeploymentHealth | None) -> Iterator[reports.Fault]:
         """Yield what is wrong. The first fault decides the state of the service."""

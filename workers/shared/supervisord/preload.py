@@ -24,6 +24,7 @@ from broker.common.settings.sections import Settings
 PROGRAMS = (
     "broker",
     "workers.acme",
+    "workers.announcer",
     "workers.approval",
     "workers.console",
     "workers.failover",

@@ -18,7 +18,6 @@ from broker.common.runtime.paths import Paths
 from broker.wire.json_files import decode_json
 from broker.wire.node import Membership
 
-MARKER_FILE = "leaving.json"
 LEDGER_BACKUP_GLOB = "ledger.db.v*"
 """Ledger backups made before an upgrade."""
 INACTIVE_CA_GLOB = "ca.aside-*"
@@ -57,7 +56,7 @@ def read_leave_marker(paths: Paths) -> LeaveInProgressMarker | None:
     one and must not be removed.
     """
     try:
-        marker = decode_json((paths.data / MARKER_FILE).read_bytes(), LeaveInProgressMarker)
+        marker = decode_json(paths.leave_marker.read_bytes(), LeaveInProgressMarker)
     except (OSError, MalformedMessageError):
         return None
     archived_membership = paths.data / marker.place / paths.membership.name
@@ -87,7 +86,7 @@ def write_leave_marker(paths: Paths, day: str, *, ca_notified: bool) -> LeaveInP
     taken = {entry.name for entry in paths.data.glob(f"left-{day}*")}
     names = (f"left-{day}{suffix}" for suffix in ("", *(f"-{n}" for n in range(2, 1000))))
     marker = LeaveInProgressMarker(ca_notified, next(name for name in names if name not in taken))
-    write_atomic(paths.data / MARKER_FILE, msgspec.json.encode(marker))
+    write_atomic(paths.leave_marker, msgspec.json.encode(marker))
     return marker
 
 
@@ -111,7 +110,7 @@ def delete_keys_and_archive_node_state(paths: Paths, marker: LeaveInProgressMark
             extra_names = (path.name for path in (*matches, paths.kept_backups))
             for name in (*ARCHIVED_NAMES, *extra_names, paths.membership.name):
                 _move_durably(paths.data / name, archive_dir / name)
-            (paths.data / MARKER_FILE).unlink(missing_ok=True)
+            paths.leave_marker.unlink(missing_ok=True)
             fsync_directory(paths.data)
     except OSError as error:
         raise StorageError(

@@ -8,6 +8,7 @@ import msgspec
 
 from broker.common import rehearsal
 from broker.common.clock import boottime_ms
+from broker.common.display.rejoin_hint import REVOKED_REASONS
 from broker.common.errors import NoMeshError, NotPrimaryError, WithheldError
 from broker.common.units import Millis
 from broker.server.engine.core.state import CoreState
@@ -487,6 +488,13 @@ class NodeState(Subsystem):
     def get_membership_rejection_reason(self) -> str:
         """Return the primary's message rejecting this node as a member, or "" if there is none."""
         return self.get_membership_rejection().detail
+
+    @property
+    def is_revoked(self) -> bool:
+        """Whether all of this host's certificates were revoked. No CRL arrives to say so."""
+        rejection = self.get_membership_rejection()
+        is_removed = bool(rejection.detail) and not self.is_active_primary
+        return is_removed and rejection.reason in REVOKED_REASONS
 
     def get_membership_rejection(self) -> MembershipRejection:
         if self.is_proven_revoked:

@@ -23,6 +23,7 @@ from broker.server.engine.node.state import NodeState
 from broker.server.engine.processes.logic.lease import LeaseTable, WorkLease
 from broker.server.engine.processes.logic.liveness import RestartRequests, WorkerTable
 from broker.server.engine.processes.logic.remote import RemoteListenerState
+from broker.wire.certificates.local_names import AnnouncedName
 from broker.wire.ids import Service
 from broker.wire.processes.watchdog import SupervisedProcessEntry
 from broker.wire.processes.work import (
@@ -184,6 +185,8 @@ class ProcessRegistry(Subsystem):
         once_needed: The on-demand programs that the settings have needed since the broker started.
         remote_port: The state of the listener for remote workers.
         remote_renewals: Renewals completed by remote workers, by grant ID.
+        local_names: The names that the services want announced, or None until that is reported.
+        announced: What the announcer has last reported, at `announced_ms`.
     """
 
     core: CoreState
@@ -202,6 +205,28 @@ class ProcessRegistry(Subsystem):
     remote_renewals: Counter[str] = msgspec.field(default_factory=Counter)
     once_needed: set[Service] = msgspec.field(default_factory=set)
     is_reporter: bool = False
+    local_names: tuple[str, ...] | None = None
+    announced: tuple[AnnouncedName, ...] = ()
+    announced_ms: int = 0
+
+    def set_local_names(self, names: tuple[str, ...]) -> bool:
+        """Record the names to announce, and return whether they have changed."""
+        has_changed = names != (self.local_names or ())
+        self.local_names = names
+        if self.needs_announcer:
+            self.once_needed.add(Service.ANNOUNCER)
+        return has_changed
+
+    def set_announced(self, names: tuple[AnnouncedName, ...], now_ms: Millis) -> None:
+        """Record the announcer's report. It may have been started for an earlier broker."""
+        self.announced = names
+        self.announced_ms = now_ms
+        if self.local_names is not None:
+            self.once_needed.add(Service.ANNOUNCER)
+
+    @property
+    def needs_announcer(self) -> bool:
+        return bool(self.local_names) and self.settings.discovery.mdns and not self.node.is_revoked
 
     def set_reporter(self, *, is_reporter: bool) -> bool:
         """Record whether this member is a reporter, and return whether that has changed."""
@@ -212,10 +237,13 @@ class ProcessRegistry(Subsystem):
         return True
 
     def list_needed_programs(self) -> tuple[Service, ...]:
-        """Return which of the ACME and notify programs this node needs."""
-        acme = (Service.ACME,) if self.settings.listen.acme else ()
-        has_targets = self.is_reporter or self.settings.notify.configured_target_names
-        return (*acme, Service.NOTIFY) if has_targets else acme
+        """Return which of the ACME, notify and announcer programs this node needs."""
+        needs = {
+            Service.ACME: self.settings.listen.acme,
+            Service.NOTIFY: self.is_reporter or self.settings.notify.configured_target_names,
+            Service.ANNOUNCER: self.needs_announcer,
+        }
+        return tuple(service for service, is_needed in needs.items() if is_needed)
 
     def list_unneeded_programs(self) -> tuple[Service, ...]:
         """Return the programs that were turned off while this broker was running."""

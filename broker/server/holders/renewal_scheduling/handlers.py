@@ -207,6 +207,8 @@ def record_own_certificate(
     )
     node.set_own_certificate(certificate)
     record_own_reports(node, batch, request.deployments)
+    if request.deployments is not None and renewal.processes.set_local_names(request.local_names):
+        batch.publish(WorkAvailable(Service.ANNOUNCER))  # it also wakes the watchdog
     if certificate.ssh != before.ssh:  # `ssh revoke` waits for this report
         batch.publish(DeploymentsChanged())
     update_backoff_after_own_deployment(renewal, caller, before)

@@ -141,6 +141,7 @@ def _iter_unobserved(roster: RosterState, now: UnixSeconds) -> Iterator[deployme
 
 def _expire(entry: deployments.Deployment, owed: deployments.Duties) -> deployments.Deployment:
     """Withdraw good news that nobody confirms. That is a problem if clients miss the host."""
+    entry = replace(entry, local_names=tuple(n for n in entry.local_names if n.state == "taken"))
     if entry.problem or entry.state not in {"served", "installed", "unknown"}:
         return entry
     unknown = replace(entry, state="unknown")
@@ -196,11 +197,13 @@ def list_services(
     names = {guest.service: guest.names for guest in granted}
     names |= {label: report.source.names for label, report in reports.items() if report.source}
     new = row.new_since if row else {}
+    local_names = node.deployments.get_host(member_id).local_names
     can_edit = bool(reports) and _has_cert_edit(node, member_id)
     entries = (
         replace(
             _describe_service(host, reports[label], now, is_new=label in new, can_edit=can_edit),
             names=names.get(label, ()),
+            local_names=tuple(one for one in local_names if one.service == label),
         )
         for label in sorted(reports)
     )
@@ -260,7 +263,7 @@ def _apply_objections(
     if entry.source:
         return entry
     is_own = node.membership is not None and member_id == node.membership.member_id
-    if entry.serial in objections.revoked or (is_own and entry.serial and removal.is_revoked(node)):
+    if entry.serial in objections.revoked or (is_own and entry.serial and node.is_revoked):
         command = f"certmesh cert renew {label}" if is_granted else _suggest_ending(node, entry)
         return replace(
             entry,
@@ -541,7 +544,7 @@ def _describe_ssh(
 ) -> deployments.Deployment:
     certificate = node.ledger.find_certificate(report.serial)
     revoked = find_objections(node, now).revoked
-    if host == node.host and report.serial and removal.is_revoked(node):
+    if host == node.host and report.serial and node.is_revoked:
         revoked |= {report.serial}
     detail = get_ssh_problem(report, revoked)
     not_after = certificate.not_after if certificate else report.not_after

@@ -40,6 +40,7 @@ from broker.server.monitoring.health import (
     devices,
     expiry,
     hosts,
+    local_names,
     removal,
     roles,
     service_grace,
@@ -115,6 +116,7 @@ def collect(
         warnings.extend(hosts.excuse_if_often_off(health.node, p, at.now) for p in unenforced)
         warnings.extend(root_key.iter_problems(health.authority))
         warnings.extend(shared_names.iter_warnings(health.node))
+        warnings.extend(local_names.iter_problems(health.node, at.now))
         for member in certificates.iter_suspects(health, at.now):
             warnings.extend(certificates.iter_of_host(health, member, at.now))
         warnings.extend(certificates.iter_grace_advice(health, at.now))

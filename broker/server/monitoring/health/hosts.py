@@ -15,6 +15,7 @@ from broker.server.engine.node.state import NodeState
 from broker.server.engine.peers import host_services, presence
 from broker.server.holders.revocation_publishing.proxy_checks import list_open_sites
 from broker.server.ledger.rows import MemberRow
+from broker.server.monitoring.health import local_names
 from broker.server.monitoring.health.finding import Finding, delegate
 from broker.server.monitoring.health.rules import get_rule
 from broker.server.monitoring.health.state import HealthState
@@ -73,6 +74,7 @@ def build_report(health: HealthState, at: Moment) -> HostReport:
         has_open_site=any(problem.code == Code.CHECK_BYPASSED for problem in lasting),
         ssh=health.node.own_certificate.ssh if health.node.role == "primary" else None,
         has_hooks=_has_deploy_hooks(health, saved),
+        local_names=local_names.list_own(health.processes, at.now_ms),
     )
 
 

@@ -9,7 +9,6 @@ from collections.abc import Iterable, Iterator
 from msgspec.structs import replace
 
 from broker.common.display.rejoin_hint import (
-    REVOKED_REASONS,
     describe_rejection,
     format_rejoin_hint,
 )
@@ -34,12 +33,6 @@ _OF_KEY_HOLDERS = ("backup.", "ca.", "primary.", "standby.")
 def is_removed(node: NodeState) -> bool:
     """A restored primary may be rejected under its former identity, and still be the CA."""
     return bool(node.get_membership_rejection_reason()) and not node.is_active_primary
-
-
-def is_revoked(node: NodeState) -> bool:
-    """Return whether all of this host's certificates were revoked. No CRL arrives to say so."""
-    reason = node.get_membership_rejection().reason
-    return reason in REVOKED_REASONS and is_removed(node)
 
 
 def _choose_hint(node: NodeState) -> str:

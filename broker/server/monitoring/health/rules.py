@@ -236,6 +236,7 @@ RULES: Mapping[str, ProblemRule] = {
     Code.MEMBER_UNKNOWN: ProblemRule(
         "warning", "mesh", AlertAfter(), "certmesh invite create {subject}"
     ),
+    Code.NAME_CONFLICT: ProblemRule("warning", "mesh", AlertAfter(), "certmesh cert dns"),
     Code.NODE_CLONED: ProblemRule(
         "error", "local", CoveredByEvent("member.doubled"), "certmesh doctor"
     ),
@@ -427,6 +428,7 @@ COMMAND_WARNINGS = frozenset(
         Code.NOTIFY_SECRET_KNOWN,
         Code.NOTIFY_SUSPICIOUS_TARGET,
         Code.NOTIFY_TEST_FAILED,
+        Code.NAME_NOT_ANNOUNCED,
         Code.NAME_WILDCARD_REJECTED,
         Code.OPERATOR_UNNAMED,
         Code.OPTION_REPEATED,

@@ -2,6 +2,8 @@
 
 import configparser
 import shlex
+import subprocess
+import sys
 
 import pytest
 from msgspec.structs import replace
@@ -37,7 +39,7 @@ def render_and_parse_supervisord_conf(settings: Settings) -> configparser.RawCon
 def test_optional_programs_are_omitted_by_default() -> None:
     table = render_and_parse_supervisord_conf(Settings())
     assert not table.has_section("program:remote-renewal")
-    for name in ("acme", "notify", "validator"):  # a shared setting may need them later
+    for name in ("acme", "announcer", "notify", "validator"):  # they may be needed later
         assert table.get(f"program:{name}", "autostart") == "false"
     assert table.get("program:renewal", "numprocs") == "1"
     # The workers that renew other members.
@@ -194,3 +196,13 @@ def test_conf_uses_run_dir_setting_for_socket_and_pid_file() -> None:
     assert len(places) >= 2
     assert all("/run/100%%/supervisor" in line for line in table.splitlines() if "run/" in line)
     assert "%(here)s/run/" in render_supervisord_conf(Settings())
+
+
+def test_announcer_is_not_imported_into_the_shared_heap() -> None:
+    script = (
+        "import sys; from workers.shared.supervisord.preload import PreloadedPrograms; "
+        "assert PreloadedPrograms.load(sys.stdin.read()).programs; print(*sys.modules)"
+    )
+    config = supervisord_conf.render_supervisord_conf(Settings())
+    modules = subprocess.check_output([sys.executable, "-c", script], input=config, text=True)
+    assert ("workers.announcer" in modules, "broker.common.mdns" in modules) == (False, False)

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from broker.cli.api import service_grants
 from broker.cli.api.client import APIClient
-from broker.cli.commands.cert.services import certs, saved_options, site_rows
+from broker.cli.commands.cert.services import certs, dns, saved_options, site_rows
 from broker.cli.commands.device.output import print_step_after_grant
 from broker.cli.context import CLIContext
 from broker.cli.options import DURATION, CommandWithGlobalOptions, pass_session, share_option
@@ -120,9 +120,12 @@ def _build_not_found_error(ctx: CLIContext, target: str) -> NotFoundError:
 
 
 def show(ctx: CLIContext, target: str) -> int:
-    row, sites = _find_row(ctx, ctx.create_api_client(), target.lower())
+    api = ctx.create_api_client()
+    row, sites = _find_row(ctx, api, target.lower())
+    resolution = dns.describe_names(ctx, api, row, is_local=sites is not None)
     now = wall_clock_s()
     if ctx.json:
+        row["resolution"] = list(map(to_json_value, resolution))
         if sites is not None:
             row["sites"] = [site_rows.to_json(site, now) for site in sites]
         ctx.screen.print_json_at_end("cert-show-service", row)
@@ -134,6 +137,7 @@ def show(ctx: CLIContext, target: str) -> int:
                 ("host", row["host"]),
                 ("state", vocabulary.format_deployment(row["state"])),
                 ("names", ", ".join(row["names"]) or "-"),
+                *(("lookup", one.text) for one in resolution),
                 *([("issuer", row["issuer"] or "-")] if row["source"] else ()),
                 *([("source", row["source"])] if row["source"] else ()),
                 ("valid until", row["not_after"] or "-"),

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from broker.cli.api import service_grants
 from broker.cli.commands.cert.services import (
+    announcing,
     certs,
     destination,
     dns,
@@ -55,6 +56,7 @@ def apply(
     steps: list[UndoableStep] = []
     if not change.keeps_setup:
         config, steps = _plan(ctx, service, config, before.config, change.names)
+    config = announcing.decide(ctx, service, config, change.names)
     own_sites = certs.list_protected_sites(ctx, service)
 
     is_granted = _try_grant(ctx, service, config, change)
@@ -67,7 +69,9 @@ def apply(
     status = None
     removed = change.removed
     if before.config and before.leaf and not set(request.names) <= set(before.leaf.names):
-        status, removed = service_names.request_more(ctx, service, config, before.config, change)
+        # The names may be approved only after this command has exited.
+        previous = replace(before.config, announced=config.announced)
+        status, removed = service_names.request_more(ctx, service, config, previous, change)
 
     _set_up_host(ctx, config, before.config, change, steps)
 
@@ -80,6 +84,8 @@ def apply(
         raise service_names.withdraw(ctx, service, config, request, status)
     status = _end_removed_sites(ctx, service, config, request, change.removed, own_sites) or status
 
+    known = (*change.names, *(before.leaf.names if before.leaf else ()))
+    config = announcing.decide_granted(ctx, service, config, known)
     leaf = _require_deployed(ctx, service, config, status, change.names)
     assert status is not None
     return _print_outcome(ctx, service, config, change, before, status, leaf)
@@ -119,10 +125,13 @@ def _print_outcome(
         changes = service_changes.list_changes(
             before.config, config, before.leaf.names, leaf.names, change
         )
+    local_names = announcing.confirm(ctx, service)
     if ctx.json:
+        announcing.print_results(ctx, config, local_names)
         payload = {"service": config.label, "not_after": format_rfc3339(leaf.not_after)}
         payload |= {"files": report.place, "served": report.state, **instructions._asdict()}
-        payload |= {"dns": to_builtins(dns.check_names(ctx, service))}
+        payload |= {"dns": to_builtins(dns.check_names(ctx, service, local_names))}
+        payload |= {"local_names": to_builtins(local_names)}
         changed = is_new or config != before.config
         schema = "cert-edit" if change.is_edit else "cert-add"
         ctx.screen.print_json_at_end(schema, payload | {"changed": changed, "changes": changes})
@@ -130,6 +139,7 @@ def _print_outcome(
         output.print_result(ctx, service, config, status, leaf, change, is_new=is_new)
         for line in changes:
             ctx.screen.line(f"changed {line}")
+        announcing.print_results(ctx, config, local_names)
         _print_dns_notes(ctx, service, change, before.config, config, before.leaf)
         output.print_names_without_site(ctx, change.preset, report, before.leaf, used)
     if not change.is_edit:

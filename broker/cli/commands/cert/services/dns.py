@@ -1,6 +1,7 @@
 """`certmesh cert dns`, and the notes of `cert add` about names that will not work in a browser."""
 
-from collections.abc import Container
+from collections.abc import Container, Mapping, Sequence
+from typing import Any
 
 import click
 
@@ -8,12 +9,15 @@ from broker.cli.api import service_grants
 from broker.cli.api.client import APIClient
 from broker.cli.commands.cert.services.certs import ServiceFiles
 from broker.cli.context import CLIContext
-from broker.cli.node import service_dns
+from broker.cli.node import local_names, service_dns
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.common.display import dns_records, wildcards
+from broker.common.display.name_resolution import SEVERAL_LABELS, NameResolution, list_reported
 from broker.common.errors import NotPrimaryError
 from broker.common.text import abbreviate_list
+from broker.wire.certificates.deployments import Deployment
 from broker.wire.certificates.guests import get_service_name
+from broker.wire.certificates.local_names import NAMES_MAX, SUFFIX, is_announceable
 from broker.wire.hosts.roster import GetMember
 
 
@@ -23,27 +27,50 @@ def dns(ctx: CLIContext) -> None:
     """Print the DNS records that the services need.
 
     The primary or a standby prints those of all hosts, and any other host its own. The formats are
-    a hosts file, dnsmasq or Pi-hole, Unbound or OPNsense, and a zone file.
+    a hosts file, dnsmasq or Pi-hole, Unbound or OPNsense, and a zone file. A .local name needs
+    no record, but is listed in a note if nothing announces it.
     """
     api = ctx.create_api_client()
     try:
         servers = _fetch_all_servers(api)
+        deployed = service_grants.list_deployed(api)
     except NotPrimaryError:
         servers = service_dns.read_servers(ctx.settings, ServiceFiles.open(ctx, api).directory)
+        deployed = []
         ctx.screen.print_note("these are this host's services; for all, run this on the primary")
     ctx.screen.report_all(wildcards.list_problems(name for one in servers for name in one.names))
     records, unknown = _build_records(servers)
+    unannounced = _list_unannounced(ctx, servers, deployed)
     if ctx.json:
         names = [record._asdict() for record in records]
         payload = {"names": names, "records": dns_records.build_snippets(records)}
-        ctx.screen.print_json("cert-dns", payload | {"unknown": unknown})
+        ctx.screen.print_json(
+            "cert-dns", payload | {"unknown": unknown, "unannounced": unannounced}
+        )
         return
     if records:
         ctx.screen.print_multiline(dns_records.format_snippets(records))
     if unknown:
         ctx.screen.print_note(f"no network address is known for {abbreviate_list(unknown)}")
-    elif not records:
+    elif not (records or unannounced):
         ctx.screen.print_note("no service needs a DNS record")
+    if names_left := list(filter(is_announceable, unannounced)):
+        ctx.screen.print_note(
+            f"nothing is known to announce {', '.join(names_left)}; on the service's host, run: "
+            "certmesh cert edit SERVICE"
+        )
+    if names_left := [name for name in unannounced if not is_announceable(name)]:
+        ctx.screen.print_note(f"nothing announces {', '.join(names_left)}: {SEVERAL_LABELS}")
+
+
+def _list_unannounced(
+    ctx: CLIContext, servers: list[service_dns.ServiceAddresses], deployed: list[Deployment]
+) -> list[str]:
+    """Return the `.local` names that no host reports, and that get no answer on this host's LAN."""
+    names = {name for server in servers for name in server.names if name.endswith(SUFFIX)}
+    names -= {one.name for entry in deployed for one in entry.local_names if one.state != "probing"}
+    answers = local_names.ask(ctx.settings, sorted(filter(is_announceable, names))[:NAMES_MAX])
+    return sorted(names.difference(answers or ()))
 
 
 def _build_records(
@@ -53,7 +80,7 @@ def _build_records(
     records = set()
     unknown = set()
     for name, addresses in service_dns.locate(servers):
-        if name.endswith(service_dns.MDNS_SUFFIX):
+        if name.endswith(SUFFIX):
             continue
         if addresses:
             records.add(dns_records.Record(name, addresses[0]))
@@ -77,12 +104,46 @@ def _fetch_all_servers(api: APIClient) -> list[service_dns.ServiceAddresses]:
     ]
 
 
-def check_names(ctx: CLIContext, service: ServiceFiles) -> list[service_dns.DNSNote]:
-    """Warn about a wildcard that browsers reject, and return the notes about missing records."""
+def check_names(
+    ctx: CLIContext, service: ServiceFiles, local: Sequence[NameResolution] = ()
+) -> list[service_dns.DNSNote]:
+    """Warn about a wildcard that browsers reject, and return the notes about missing records.
+
+    `local` is what the LAN has said about the `.local` names.
+    """
     servers = service_dns.read_servers(ctx.settings, service.directory, service.label)
     for server in servers:
         ctx.screen.report_all(wildcards.list_problems(server.names))
-    return service_dns.find_notes(servers)
+    failing = {one.name: one for one in local if one.hint}
+    return service_dns.find_service_notes(servers) + [
+        service_dns.DNSNote(name, addresses[0], f"{name}: {one.detail}", one.hint)
+        for name, addresses in (service_dns.locate(servers) if failing else ())
+        if addresses and (one := failing.get(name))
+    ]
+
+
+def describe_names(
+    ctx: CLIContext, api: APIClient, row: Mapping[str, Any], *, is_local: bool
+) -> list[NameResolution]:
+    """Say whether each name of a service resolves. Only its own host looks them up."""
+    label = row["service"]
+    entry = Deployment(row["host"], "service", label, "unknown")
+    if not is_local:
+        deployed = service_grants.list_deployed(api, entry.host)
+        entry = next((one for one in deployed if one.name == label), entry)
+        return list_reported(entry, row["names"])
+    directory = ServiceFiles.open(ctx, api).directory
+    services = service_dns.list_local_names(directory, label)
+    if not services:
+        return []  # nobody looks up the names of a client
+    own = service_dns.list_own_addresses(ctx.settings)
+    server = service_dns.ServiceAddresses(row["names"], services[0][0].probes, own)
+    observed = (
+        *local_names.check(ctx.paths, ctx.settings, services),
+        *service_dns.check_dns(server),
+    )
+    by_name = {one.name: one for one in observed}
+    return [by_name.get(one.name, one) for one in list_reported(entry, row["names"])]
 
 
 def print_notes(ctx: CLIContext, service: ServiceFiles, skipped: Container[str] = ()) -> None:

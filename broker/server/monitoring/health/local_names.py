@@ -1,0 +1,74 @@
+"""Keep what this host's announcer reports, and find the names that a stranger has taken."""
+
+from collections.abc import Iterator
+from itertools import islice
+
+import msgspec
+
+from broker.common.units import Millis, UnixSeconds
+from broker.server.engine.core.batch import Batch
+from broker.server.engine.core.caller import Caller
+from broker.server.engine.core.handler import handler
+from broker.server.engine.node.state import NodeState
+from broker.server.engine.peers import presence
+from broker.server.engine.peers.deployments import record_own_reports
+from broker.server.engine.processes.state import ProcessRegistry
+from broker.wire.certificates import local_names as wire
+from broker.wire.ids import Service
+from broker.wire.monitoring.problems import Action, Problem, ProblemCode, build_problem
+
+SILENCE_MS = 15_000
+REPORT_BYTES_MAX = 8192
+"""The share of the names in a heartbeat. The state of any further ones is unknown."""
+PROBLEMS_MAX = 64
+
+
+@handler(by=Service.ANNOUNCER)
+def record_local_names(
+    processes: ProcessRegistry, batch: Batch, caller: Caller, request: wire.ReportLocalNames
+) -> wire.AnnouncePermission:
+    node = processes.node
+    processes.set_announced(request.names, caller.now_ms)
+    if node.membership is not None:
+        host = node.deployments.get_host(node.membership.member_id)
+        if (names := list_own(processes, caller.now_ms)) != host.local_names:
+            record_own_reports(node, batch, host=msgspec.structs.replace(host, local_names=names))
+    return wire.AnnouncePermission(node.is_revoked)
+
+
+def list_own(processes: ProcessRegistry, now_ms: Millis) -> tuple[wire.AnnouncedName, ...]:
+    """Return this host's names for its report. Good news expires, and bad news comes first."""
+    if processes.local_names is not None and not processes.needs_announcer:
+        return ()
+    is_fresh = now_ms - processes.announced_ms < SILENCE_MS
+    names = [one for one in processes.announced if is_fresh or one.state == "taken"]
+    names.sort(key=lambda one: one.state != "taken")
+    while len(msgspec.json.encode(names)) > REPORT_BYTES_MAX:
+        names.pop()
+    return tuple(names)
+
+
+def iter_problems(node: NodeState, now: UnixSeconds) -> Iterator[Problem]:
+    """On the primary, yield one problem for each name that no host of the mesh has."""
+    taken: dict[str, tuple[str, wire.AnnouncedName]] = {}
+    held = set()
+    for member_id, row in node.deployments.items():
+        names = row.host.local_names if row.host else ()
+        member = node.ledger.member(member_id) if names else None
+        if member is None or member.state != "active":
+            continue
+        is_online = member.host == node.host or not presence.is_offline(node, member, now)
+        held |= {one.name for one in names if is_online and one.state != "taken"}
+        taken |= {one.name: (member.host, one) for one in names if one.state == "taken"}
+    for name in islice(sorted(taken.keys() - held), PROBLEMS_MAX):
+        host, one = taken[name]
+        yield build_problem(
+            ProblemCode.NAME_CONFLICT,
+            f"{one.address} answers for {name}, so clients do not reach {one.service} on {host}",
+            Action(
+                f"certmesh cert edit {one.service} --add-name NEW.local --remove-name {name}",
+                host,
+                "rename that machine, or the service",
+            ),
+            name,
+        )

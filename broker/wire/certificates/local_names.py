@@ -1,0 +1,46 @@
+"""The `.local` names that a host announces for its services by mDNS."""
+
+from typing import Annotated, Literal
+
+from msgspec import Meta
+
+from broker.wire import ids
+from broker.wire.base import Body, Reply, Request
+from broker.wire.hostname import is_dns_name
+
+SUFFIX = ".local"
+NAMES_MAX = 128
+"""Limit on the names that one host announces."""
+NameState = Literal["probing", "announced", "taken"]
+
+
+class AnnouncedName(Body, frozen=True):
+    """What a host's announcer has observed about one name of a service.
+
+    `address` is the one that it answers with, or if the name is `taken`, the other machine's.
+    """
+
+    service: ids.Host
+    name: ids.Host
+    state: NameState
+    address: Annotated[str, Meta(max_length=45, pattern=r"^[0-9a-f.:]*\Z")] = ""
+
+
+AnnouncedNames = Annotated[tuple[AnnouncedName, ...], Meta(max_length=NAMES_MAX)]
+
+
+class ReportLocalNames(Request, frozen=True, tag="report-local-names"):
+    """Report the state of every name that this host is to announce."""
+
+    names: AnnouncedNames = ()
+
+
+class AnnouncePermission(Reply, frozen=True, tag="announce-permission"):
+    """Whether the announcer must give up its names, because this host was revoked."""
+
+    is_revoked: bool = False
+
+
+def is_announceable(name: str) -> bool:
+    """Return whether a name is one label and `.local`. Most resolvers refuse any other."""
+    return name.endswith(SUFFIX) and name.count(".") == 1 and is_dns_name(name)
