@@ -230,10 +230,10 @@ def test_advice_in_the_unit_opens_a_port_below_1024(
 ) -> None:
     run = systemd_container.check_output
     install_certmesh(systemd_container, old_and_new_debs[0])
-    advice = re.findall(r"^#   (\w+=\w+)$", run("systemctl", "cat", "certmesh"), re.MULTILINE)
-    script = "mkdir -p $0; cat >$0/port.conf; systemctl daemon-reload"
-    drop_in = "\n".join(("[Service]", *advice)).encode()
-    run("sh", "-ec", script, "/etc/systemd/system/certmesh.service.d", given=drop_in)
+    (advice,) = re.findall(
+        r"^#   (sysctl -w net\..*)$", run("systemctl", "cat", "certmesh"), re.MULTILINE
+    )
+    run(*advice.split())  # it applies only to the container's network namespace
     run("certmesh", "init", "home", "--yes")
     run("certmesh", "up", "--timeout", "3m")
     run("certmesh", "--operator", "ann", "trust", "page", "--enable", "--port", "80")
