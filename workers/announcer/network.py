@@ -84,8 +84,8 @@ class Network:
         """A name counts as taken if it is on any link, and as announced only if it is on all."""
         service, name, _ = wanted
         claims = [one.claims[name] for one in self._responders.values() if name in one.claims]
-        if holder := next((claim.holder for claim in claims if claim.holder), None):
-            return AnnouncedName(service, name, "taken", str(holder))
+        if lost := next((claim for claim in claims if claim.holder), None):
+            return AnnouncedName(service, name, "taken", str(lost.holder), lost.is_stranger)
         if claims and all(claim.is_announced for claim in claims):
             return AnnouncedName(service, name, "announced", str(claims[0].address))
         return AnnouncedName(service, name, "probing")

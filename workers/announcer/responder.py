@@ -51,6 +51,7 @@ class Claim(msgspec.Struct):
         due_ms: When the next probe or announcement is sent, or None after the last.
         sent: The number of probes and announcements since probing last began.
         holder: The address of the machine that has the name, until probing succeeds.
+        is_stranger: Whether the holder's answer lacked the mark of a certmesh host.
         multicast_ms: When the name was last sent to the group of each IP version.
     """
 
@@ -58,6 +59,7 @@ class Claim(msgspec.Struct):
     due_ms: int | None
     sent: int = 0
     holder: Address | None = None
+    is_stranger: bool = False
     multicast_ms: dict[int, int] = msgspec.field(default_factory=dict)
 
     @property
@@ -167,6 +169,7 @@ class Responder:
                 claim.probe_at(self._choose_start_ms(now_ms))
             elif claim.is_probing:
                 claim.holder = address
+                claim.is_stranger = not message.is_marked(record.name)
                 claim.probe_at(now_ms + RETRY_MS)
             elif claim.holder and claim.holder.version > address.version:
                 claim.holder = address

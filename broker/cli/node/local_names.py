@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from broker.common.mdns.lookup import Answer
 
 NEEDS_DNS = "use a DNS name, or announce it with another program"
+_LOOPBACK = "127.0.0.0/8"
 
 
 def ask(settings: Settings, names: Collection[str]) -> "dict[str, Answer] | None":
@@ -38,10 +39,10 @@ def explain_no_lan(settings: Settings) -> str:
     """Say why `ask` has returned None."""
     if not settings.discovery.mdns:
         return "discovery.mdns is off"
-    if container.is_on_bridge_network():
-        return "this container is on a bridge network"
     if settings.discovery.interfaces:
         return "it cannot use mDNS at any address in discovery.interfaces"
+    if container.is_on_bridge_network():
+        return "this container seems to be on a bridge network"
     return "it has no LAN on which it can use mDNS"
 
 
@@ -66,11 +67,8 @@ def is_on_this_host(config: ServiceDescription, unresolved: Collection[str] = ()
         return True
     answers = resolver.resolve_all(host for host in hosts if not is_ip_address(host))
     found = {*filter(is_ip_address, hosts)}.union(*answers.values())
-    internal = list(map(ip_network, addresses.list_internal_networks()))
-    return any(
-        addresses.is_local_address(one) or any(ip_address(one) in net for net in internal)
-        for one in found
-    )
+    here = (*addresses.list_all_addresses(), *addresses.list_internal_networks(), _LOOPBACK)
+    return any(ip_address(one) in ip_network(network) for one in found for network in here)
 
 
 def list_strangers(answer: "Answer") -> list[Address]:

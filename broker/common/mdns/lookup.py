@@ -13,7 +13,7 @@ import msgspec
 
 from broker.common.clock import boottime_ms
 from broker.common.mdns import sockets
-from broker.common.mdns.messages import MARK, PORT, Address, Kind, Link, Message, Question
+from broker.common.mdns.messages import PORT, Address, Kind, Link, Message, Question
 
 WAITS_MS = (300, 800, 300)
 """After each query. A responder repeats an answer only after a second, so the last is later."""
@@ -21,7 +21,7 @@ ADDRESSES_MAX = 16
 
 
 class Answer(msgspec.Struct):
-    """The addresses that were given for a name, and whether a certmesh host gave any."""
+    """The addresses that were given for a name, and whether a certmesh host gave the first."""
 
     addresses: set[Address] = msgspec.field(default_factory=set)
     is_marked: bool = False
@@ -64,10 +64,10 @@ def _collect(
 
 
 def record_answers(message: Message, names: Collection[str], answers: dict[str, Answer]) -> None:
-    marked = {record.name for record in message.records if record.data == MARK}
     for record in message.records:
         if record.name in names and record.ttl_s and record.is_address:
             answer = answers.setdefault(record.name, Answer())
-            answer.is_marked |= record.name in marked
+            if not answer.addresses:
+                answer.is_marked = message.is_marked(record.name)
             if len(answer.addresses) < ADDRESSES_MAX:
                 answer.addresses.add(ip_address(record.data))

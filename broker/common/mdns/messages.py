@@ -5,6 +5,8 @@ from ipaddress import IPv4Address, IPv4Interface, IPv6Address, IPv6Interface
 from typing import NamedTuple
 
 PORT = 5353
+MARK = b"\x08certmesh"
+"""The TXT record of an announced name. It tells a service's name from a machine's own."""
 Address = IPv4Address | IPv6Address
 
 
@@ -52,6 +54,9 @@ class Message(NamedTuple):
     is_probe: bool = False
     id: int = 0
 
+    def is_marked(self, name: str) -> bool:
+        return any((record.name, record.data) == (name, MARK) for record in self.records)
+
 
 class Peer(NamedTuple):
     """The sender of a message. A one-shot query comes from another port than `PORT`."""
@@ -73,7 +78,3 @@ class Link(NamedTuple):
 
     def has_neighbor(self, address: Address) -> bool:
         return address.is_link_local or any(address in one.network for one in self.addresses)
-
-
-MARK = b"\x08certmesh"
-"""The TXT record of an announced name. It tells a service's name from a machine's own."""

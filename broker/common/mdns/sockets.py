@@ -24,7 +24,7 @@ _IP_MULTICAST_ALL = 49
 
 def list_links(chosen: Sequence[str]) -> tuple[Link, ...]:
     """Return this host's LAN interfaces, or only those with one of the `chosen` addresses."""
-    if container.is_on_bridge_network():
+    if not chosen and container.is_on_bridge_network():  # a macvlan looks the same
         return ()
     wanted = set(map(addresses.normalize_ip, chosen))
     return tuple(

@@ -14,16 +14,18 @@ NAMES_MAX = 128
 NameState = Literal["probing", "announced", "taken"]
 
 
-class AnnouncedName(Body, frozen=True):
+class AnnouncedName(Body, frozen=True, omit_defaults=True):
     """What a host's announcer has observed about one name of a service.
 
     `address` is the one that it answers with, or if the name is `taken`, the other machine's.
+    `is_stranger` means that the other machine's answer is not that of a certmesh host.
     """
 
     service: ids.Host
     name: ids.Host
     state: NameState
     address: Annotated[str, Meta(max_length=45, pattern=r"^[0-9a-f.:]*\Z")] = ""
+    is_stranger: bool = False
 
 
 AnnouncedNames = Annotated[tuple[AnnouncedName, ...], Meta(max_length=NAMES_MAX)]

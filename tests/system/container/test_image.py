@@ -98,6 +98,18 @@ def test_containers_keep_member_id_when_recreated_and_support_failover_and_hando
     assert "handover" in "".join(line for line in atlas.logs().splitlines() if "failover." in line)
 
 
+def test_local_name_is_announced_once_the_lan_address_is_known(lab):
+    """These containers have a veth, so they look like those on a bridge network."""
+    add = ("cert", "add", "wiki", "--name", "wiki.local")
+    atlas, _ = start_primary(lab)
+    assert "bridge network" in atlas.try_certmesh(*add).stderr
+    address = lab.addresses["atlas"]
+    atlas = lab.start_node("atlas", f'--env=CERTMESH_DISCOVERY_INTERFACES=["{address}"]')
+    atlas.wait_until_certified()
+    (added,) = atlas.certmesh(*add)["local_names"]
+    assert (added["state"], added["address"]) == ("resolves", address)
+
+
 def test_error_hints_fix_volume_ownership_node_name_and_bridge_network_address(lab, tmp_path):
     volume = create_directory(tmp_path / "data", uid=0)
     volume.chmod(0o755)

@@ -102,6 +102,22 @@ def test_one_shot_query_to_the_ipv6_group_is_answered(network, layout, kind, add
     assert ask(birch, kind=29 - kind, group="ff02::fb%eth0") == "none"
 
 
+def test_probed_address_is_announced_and_no_container_bridge_is(network):
+    atlas, birch, _ = network("ipv4")
+    start_ca(atlas)
+    script = """
+    ip addr add 192.168.78.51/24 dev eth0
+    ip link add docker0 type bridge; ip link add port type veth peer name inner
+    ip link set port master docker0 up; ip link set inner up
+    ip addr add 172.17.0.1/16 dev docker0; ip link set docker0 up
+    """
+    assert atlas.execute("sh", "-ec", script).returncode == 0
+    atlas.run(*ADD, "--probe=192.168.78.51:443", "--probe-wait=1s")
+    eventually(lambda: ask(birch) == "192.168.78.51", WAIT_S)
+    links = "from broker.common.mdns.sockets import *; print(*(one.name for one in list_links(())))"
+    assert atlas.python(links).split() == ["eth0"]
+
+
 def test_avahi_keeps_its_names_and_renames_only_a_newcomer(network, tmp_path):
     atlas, birch, cedar = network("vpn")
     start_ca(atlas)

@@ -98,6 +98,7 @@ def test_name_of_another_machine_is_never_answered(link, address):
     link.run(3 * RETRY_MS + 1000)
     assert [one.is_probe for one in link.sent] == [True] * 4
     assert (link.ask(), str(host.claims[NAME].holder)) == ([], address)
+    assert host.claims[NAME].is_stranger
     assert host.set_names({}, link.now_ms) == []  # a goodbye would disturb its holder
 
 
@@ -113,7 +114,7 @@ def test_lost_name_returns_when_its_holder_has_gone(link):
 def test_goodbye_hands_the_name_to_the_second_host_without_the_retry_delay(link, host):
     second = link.add("192.0.2.11/24")
     link.run(3000)
-    assert link.list_announcing() == [host]
+    assert (link.list_announcing(), second.claims[NAME].is_stranger) == ([host], False)
     link.hosts.remove(host)
     link.carry(host, host.set_names({}, link.now_ms))
     assert {record.ttl_s for record in link.sent[-1].records} == {0}

@@ -109,6 +109,8 @@ def collect(
         return [problem for problem in warnings if _concerns_held_copy(problem)]
     if stolen := list(theft.iter_problems(health, at)):  # its remedy covers the rollover
         warnings = [p for p in warnings if p.code != ProblemCode.CA_ROLLOVER_UNFINISHED] + stolen
+    if health.node.role == "member":
+        warnings.extend(local_names.iter_own_problems(health.node))
     if health.node.role == "primary":
         warnings.extend(hosts.iter_problems(health, at.now))
         warnings.extend(iter_ocsp_warnings(health.roster.publishing, at))

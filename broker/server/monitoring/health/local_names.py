@@ -1,5 +1,6 @@
 """Keep what this host's announcer reports, and find the names that a stranger has taken."""
 
+import shlex
 from collections.abc import Iterator
 from itertools import islice
 
@@ -53,7 +54,8 @@ def iter_problems(node: NodeState, now: UnixSeconds) -> Iterator[Problem]:
     taken: dict[str, tuple[str, wire.AnnouncedName]] = {}
     held = set()
     for member_id, row in node.deployments.items():
-        names = row.host.local_names if row.host else ()
+        reported = row.host.local_names if row.host else ()
+        names = [one for one in reported if wire.is_announceable(one.name)]
         member = node.ledger.member(member_id) if names else None
         if member is None or member.state != "active":
             continue
@@ -61,14 +63,26 @@ def iter_problems(node: NodeState, now: UnixSeconds) -> Iterator[Problem]:
         held |= {one.name for one in names if is_online and one.state != "taken"}
         taken |= {one.name: (member.host, one) for one in names if one.state == "taken"}
     for name in islice(sorted(taken.keys() - held), PROBLEMS_MAX):
-        host, one = taken[name]
-        yield build_problem(
-            ProblemCode.NAME_CONFLICT,
-            f"{one.address} answers for {name}, so clients do not reach {one.service} on {host}",
-            Action(
-                f"certmesh cert edit {one.service} --add-name NEW.local --remove-name {name}",
-                host,
-                "rename that machine, or the service",
-            ),
-            name,
-        )
+        yield _describe_conflict(*taken[name])
+
+
+def iter_own_problems(node: NodeState) -> Iterator[Problem]:
+    """On a plain member, which knows no other host's names, yield those that a stranger has."""
+    member_id = node.membership.member_id if node.membership else ""
+    names = node.deployments.get_host(member_id).local_names
+    for one in {one.name: one for one in names if one.is_stranger}.values():
+        yield _describe_conflict(node.host, one)
+
+
+def _describe_conflict(host: str, one: wire.AnnouncedName) -> Problem:
+    command = f"certmesh cert edit {shlex.quote(one.service)} --add-name NEW.local"
+    return build_problem(
+        ProblemCode.NAME_CONFLICT,
+        f"{one.address} answers for {one.name}, so clients do not reach {one.service} on {host}",
+        Action(
+            f"{command} --remove-name {shlex.quote(one.name)}",
+            host,
+            "rename that machine, or the service",
+        ),
+        one.name,
+    )

@@ -42,8 +42,8 @@ def mesh(home):
         yield opened
 
 
-def announce(mesh, state, host="nas"):
-    request = ReportLocalNames((AnnouncedName("wiki", NAME, state, OTHER),))
+def announce(mesh, state, host="nas", *, is_stranger=False):
+    request = ReportLocalNames((AnnouncedName("wiki", NAME, state, OTHER, is_stranger),))
     reply = mesh[host].ask(Service.ANNOUNCER, request, AnnouncePermission)
     run_notification_checks(mesh)
     return reply
@@ -128,6 +128,13 @@ def test_name_that_another_host_of_the_mesh_announces_is_no_problem(mesh):
     announce(mesh, "announced", "atlas")
     announce(mesh, "taken")
     assert list_taken(mesh["atlas"]) == []
+
+
+def test_member_lists_only_a_name_that_no_certmesh_host_can_have(mesh):
+    announce(mesh, "taken")
+    assert list_taken(mesh["nas"]) == []
+    announce(mesh, "taken", is_stranger=True)
+    assert len(list_taken(mesh["nas"])) == len(list_taken(mesh["atlas"])) == 1
 
 
 def test_taken_name_is_still_a_problem_after_a_failover(mesh):
