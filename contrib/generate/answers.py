@@ -104,6 +104,9 @@ JOINED = (
 )
 RESTORED = (backup.RestoreResult, {"next": list[str]})
 SERVICE = {"unit": str, "home": str, "steps": list[str]} | DRY
+PROXY_SITE = msgspec.defstruct(
+    "ProxySite", [("urls", list[str]), ("proxy", str), ("backend", str), ("file", str)]
+)
 SERVICE_CERTIFICATE = msgspec.defstruct(
     "ServiceCertificate",
     [
@@ -249,8 +252,13 @@ ANSWERS: dict[str, Shape] = {
             {"service": str, "not_after": UnixSeconds, "files": str, "served": str, "setup": str}
             | {"advice": str, "settings": str, "changes": list[str], "dns": list[DNSNote]}
             | {"site_lines": str, "reason": str, "local_names": list[NameResolution]}
+            | {"site": PROXY_SITE | None}
             | CHANGED,
         ),
+    ),
+    "cert-site-plan": (
+        None,
+        {"service": str, "file": str, "text": str, "settings": str} | DRY | CHANGED,
     ),
     "cert-remove": (None, {"service": str, "state": str, "revoked": bool} | CHANGED),
     "cert-list": (None, {"services": list[SERVICE_CERTIFICATE]}),  # type: ignore[valid-type]  # created by defstruct

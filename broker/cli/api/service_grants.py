@@ -64,6 +64,12 @@ def release(
     return api.post(path, wire.ServiceReleased, wire.ReleaseServiceBody(names, serial))
 
 
+def exists(api: APIClient, service: str) -> bool:
+    """Return whether this host's service has a grant. Any host may ask, but not for its names."""
+    path = wire.RELEASE_PATH.format(name=quote_path_segment(service))
+    return api.post(path, wire.ServiceReleased, wire.ReleaseServiceBody(dry_run=True)).changed
+
+
 def cancel_requests(api: APIClient, service: str) -> None:
     """Take back what this host's service has asked an operator for."""
     path = wire.RELEASE_PATH.format(name=quote_path_segment(service))

@@ -49,6 +49,7 @@ CHECKS: Mapping[str, Callable[[DoctorContext], Iterator[Finding]]] = MappingProx
         "served": services.check_served_certificates,
         "deployments": services.check_deployments,
         "sources": services.check_sources,
+        "sites": services.check_sites,
         "names": names.check_service_names,
         "units": services.check_units,
         "containers": services.check_containers,

@@ -12,7 +12,7 @@ from broker.cli.doctor.finding import Finding
 from broker.cli.node.certificates import fetch_chain, parse_peer_leaf, read_leaf_summary
 from broker.cli.node.privileges import ACCOUNT, run_as_root_if_started_as_root
 from broker.cli.node.timer import read_sync_timer_interval_s
-from broker.cli.service import unit_warnings
+from broker.cli.service import site_records, unit_warnings
 from broker.cli.terminal.check_output import State
 from broker.common.certfiles import chain_check
 from broker.common.clock import wall_clock_s
@@ -122,6 +122,27 @@ def check_sources(node: DoctorContext) -> Iterator[Finding]:
             edit = node.format_command(f"cert edit {config.label}")
             hint = f"make it read the files in {config.place}; for the settings, run: {edit}"
             yield Finding("sources", "warn", detail, hint)
+
+
+def check_sites(node: DoctorContext) -> Iterator[Finding]:
+    """Report a change to a proxy's site that was killed, and a site that is not complete."""
+    backends = {config.label: config.backend for config in _read_configs(node)}
+    with run_as_root_if_started_as_root() as is_root:
+        records = [one for one in site_records.list_all() if one.home == str(node.cli.home)]
+        if is_root and records:
+            with site_records.lock(blocking=False) as is_idle:
+                records = records if is_idle else []
+    for site in records:
+        hint = f"sudo {node.format_command(site.trial.command if site.trial else site.command)}"
+        if site.trial:
+            yield Finding("sites", "fail", f"a change to {site.file} was interrupted", hint)
+        elif site.label in backends and not (site.text and backends[site.label] == site.backend):
+            detail = f"the command that sets up the site of {site.label} has not finished"
+            yield Finding("sites", "warn", detail, hint)
+        elif site.is_live and site.label not in backends:
+            remove = node.format_command(f"cert remove {site.label}")
+            detail = f"nothing renews the certificate of {site.file}"
+            yield Finding("sites", "warn", detail, f"{hint}; or to end it: sudo {remove}")
 
 
 def check_units(node: DoctorContext) -> Iterator[Finding]:

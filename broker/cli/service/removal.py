@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from broker.cli.context import SYSTEM_HOME
+from broker.cli.service import site_records
 from broker.cli.settings_backup import load_valid_part_of_settings
 from broker.cli.truststore.base import TrustStore
 from broker.cli.truststore.system import SystemStore, find_system_trust_store
@@ -38,6 +39,10 @@ def list_consequences(settings: Settings, paths: Paths) -> list[str]:
         )
     if labels := [config.label for config in list_configs(paths.certificates / SERVICES_DIR)]:
         found.append(f"this ends the renewal of {abbreviate_list(labels)}")
+    if files := [site.file for site in site_records.list_live(SYSTEM_HOME)]:
+        found.append(
+            f"these sites stay, and must be deleted before their certificates: {', '.join(files)}"
+        )
     if settings.listen.check:
         found.append("a proxy that asks this host's check refuses every request after this removal")
     return found

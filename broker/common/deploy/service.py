@@ -115,14 +115,17 @@ class ServiceDescription(msgspec.Struct, frozen=True):
 
     @property
     def entered(self) -> Self:
-        """The entered form that leads to this description, with the values that --for chose."""
+        """The entered form that leads to this description, with the values that --for chose.
+
+        `--backend` finds the command that reloads a container by itself.
+        """
         # A restarted container has other defaults, so its waits are always spelled out.
         is_restarted = bool(self.container) and self.restart
         has_probe_wait = bool(self.probes) if is_restarted else self.probe_wait_ms != PROBE_WAIT_MS
         has_hook_timeout = is_restarted or self.hook_timeout_ms != HOOK_TIMEOUT_MS
         return msgspec.structs.replace(
             self,
-            command=self.root_command or self.command,
+            command=() if self.has_proxy_in_container else self.root_command or self.command,
             root_command=(),
             run_as="root" if self.root_command and not self.container else self.run_as,
             container=self.container and f"{Path(self.engine).name}:{self.container}",

@@ -9,10 +9,13 @@ _TABLES = (Path("/proc/self/net/tcp"), Path("/proc/self/net/tcp6"))
 _LISTEN = "0A"
 
 
-def list_addresses(port: int) -> list[IPv4Address | IPv6Address]:
-    """Return one address for each listening socket. Sockets can share one with SO_REUSEPORT."""
+def list_addresses(port: int, pid: int = 0) -> list[IPv4Address | IPv6Address]:
+    """Return one address for each listening socket. Sockets can share one with SO_REUSEPORT.
+
+    With `pid`, look in the network namespace of that process.
+    """
     found = []
-    for table in _TABLES:
+    for table in (Path(f"/proc/{pid}/net", one.name) for one in _TABLES) if pid else _TABLES:
         with contextlib.suppress(OSError), table.open(encoding="ascii") as lines:
             next(lines, "")
             for line in lines:

@@ -1,10 +1,8 @@
 """`certmesh device make --link`: show the node's link for a phone, and close it afterwards."""
 
 import select
-import signal
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from urllib.parse import urlsplit
 
 import click
@@ -12,14 +10,13 @@ from msgspec import to_builtins
 
 from broker.cli.api.client import APIClient
 from broker.cli.context import CLIContext
-from broker.cli.terminal import qr_code
+from broker.cli.terminal import interrupts, qr_code
 from broker.common.display.formatting import format_rfc3339, group_digits
 from broker.common.errors import MeshError
 from broker.common.runtime.exit_codes import Exit
 from broker.wire.certificates.phone_link import LINKS_PATH, CreatePhoneLinkBody, PhoneLink
 
 POLL_S = 0.5
-_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)
 
 
 def send(ctx: CLIContext, body: CreatePhoneLinkBody, *, has_file_options: bool) -> int:
@@ -36,7 +33,7 @@ def send(ctx: CLIContext, body: CreatePhoneLinkBody, *, has_file_options: bool) 
         payload |= {"expires_at": format_rfc3339(link.expires_at)}
         ctx.screen.print_json("guest-link", {**payload, "roots": to_builtins(link.roots)})
         return Exit.OK
-    with _interrupted_only_once() as ignore_signals:
+    with interrupts.raise_once() as ignore_signals:
         try:
             _print_link(ctx, link)
             link = _watch(ctx, api, link)
@@ -47,26 +44,6 @@ def send(ctx: CLIContext, body: CreatePhoneLinkBody, *, has_file_options: bool) 
                 with suppress(MeshError):  # a stopped node has closed it
                     link = api.post(f"{LINKS_PATH}/{link.link_id}/close", PhoneLink)
     return _print_result(ctx, link)
-
-
-@contextmanager
-def _interrupted_only_once() -> Iterator[Callable[[], None]]:
-    """Raise on the first signal, and yield what turns that off. A hangup often comes twice."""
-
-    def ignore_signals() -> None:
-        for number in _SIGNALS:
-            signal.signal(number, signal.SIG_IGN)
-
-    def interrupt(_number: int, _frame: object) -> None:
-        ignore_signals()
-        raise KeyboardInterrupt
-
-    handlers = {number: signal.signal(number, interrupt) for number in _SIGNALS}
-    try:
-        yield ignore_signals
-    finally:
-        for number, handler in handlers.items():
-            signal.signal(number, handler)
 
 
 def _print_link(ctx: CLIContext, link: PhoneLink) -> None:

@@ -15,6 +15,7 @@ from broker.cli.commands.cert.services import changes as service_changes
 from broker.cli.commands.cert.services import container as service_container
 from broker.cli.commands.cert.services import names as service_names
 from broker.cli.commands.cert.services import source as service_source
+from broker.cli.commands.cert.services.sites import options as site_options
 from broker.cli.context import CLIContext
 from broker.cli.options import DURATION, CommandWithGlobalOptions, pass_session, share_option
 from broker.cli.probe_option import probe_option
@@ -29,7 +30,11 @@ from broker.wire.certificates.guests import (
 @click.command(
     "add",
     cls=CommandWithGlobalOptions,
-    epilog="To change a service, use `certmesh cert edit`; repeating `cert add` replaces all its "
+    epilog="\b\nExamples:\n"
+    "  sudo certmesh cert add wiki --backend 3000\n"
+    "  sudo certmesh cert add wiki --container proxy --backend wiki:3000\n"
+    "  sudo certmesh cert add mail --name mail.home.arpa --for postfix\n\n"
+    "To change a service, use `certmesh cert edit`; repeating `cert add` replaces all its "
     "options. A new name needs approval, except on the primary or a standby.\n\n"
     "Exit status: 0 done, 3 the service does not use the files yet, 7 name refused, 9 waiting for "
     "approval or not deployed.",
@@ -44,6 +49,23 @@ from broker.wire.certificates.guests import (
     help="DNS name or IP address that clients use (with --from, the default is all that the "
     "certificate has). Repeatable.",
 )
+@click.option(
+    "--backend",
+    metavar="[HOST:]PORT",
+    callback=site_options.parse_backend,
+    help="Write a site for nginx or Caddy that passes requests to this plain HTTP port. The "
+    "default name is then SERVICE.local, or in the mesh's host_domain.",
+)
+@click.option(
+    "--network",
+    "networks",
+    multiple=True,
+    metavar="CIDR",
+    callback=site_options.parse_networks,
+    help="Admit visitors to that site from this network, or with any, from everywhere (default: "
+    "the mesh's networks). Repeatable.",
+)
+@click.option("--dry-run", is_flag=True, help="Print that site's file, and change nothing.")
 @click.option(
     "--from",
     "source",
@@ -77,7 +99,8 @@ from broker.wire.certificates.guests import (
     "--container",
     default="",
     metavar="NAME",
-    help="Restart this Docker or Podman container after each renewal, or run COMMAND in it.",
+    help="Restart this Docker or Podman container after each renewal, or run COMMAND in it. With "
+    "--backend, it is the proxy's container.",
 )
 @probe_option(
     "Keep checking that this port serves the certificate, or with none, no port. Repeatable.",
@@ -185,6 +208,7 @@ def add(
     removed: tuple[str, ...],
     reset_crl_test: tuple[str, ...],
     share: bool,
+    dry_run: bool,
     **options: Any,
 ) -> int:
     """Give a service a certificate, and keep it deployed.
@@ -192,7 +216,13 @@ def add(
     This host renews it, reloads the service, and checks its port. SERVICE is what you will call it
     in other commands. COMMAND, after --, is another way to make it load the files.
     """
+    from broker.cli.commands.cert.services.sites import defaults, publishing  # noqa: PLC0415 (`cert list` is faster without)
+
     entered = description.set_options(ServiceDescription.start(label), options)
+    if entered.backend:
+        entered, preset = defaults.fill_in(ctx, entered, preset)
+    else:
+        defaults.require_no_site(ctx, label, dry_run=dry_run)
     if entered.source:
         service_source.require_no_ca_options(service_changes.list_given_options())
     config, container = description.fill_in_defaults(ctx, entered, preset)
@@ -206,7 +236,8 @@ def add(
         change = change._replace(names=(), removed=(), takes_source=True)
 
     service = certs.ServiceFiles.open(ctx, ctx.create_api_client(), label)
-    service_names.clear_withdrawn(ctx, service, config.place)
+    if not dry_run:
+        service_names.clear_withdrawn(ctx, service, config.place)
     previous = service.read_config()
     leaf = service.read_leaf()
     service_source.require_same_origin(ctx, config, previous)
@@ -221,5 +252,8 @@ def add(
     config = service_changes.keep_probes(config, previous)
     sites = read_sites(service.path) or ()
     service_changes.require_known_sites(config, previous, leaf, change, sites)
-    service_changes.confirm_omissions(ctx, config, previous if previous and leaf else config)
+    if not dry_run:
+        service_changes.confirm_omissions(ctx, config, previous if previous and leaf else config)
+    if config.backend:
+        return publishing.apply(ctx, service, config, change, dry_run=dry_run)
     return deployment.apply(ctx, service, config, change)

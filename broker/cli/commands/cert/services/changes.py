@@ -19,6 +19,23 @@ from broker.wire.hosts.replacement import REQUIRED_SITES_MAX
 from broker.wire.monitoring.problems import ProblemCode
 
 
+class SiteResult(NamedTuple):
+    """A site that has just been checked.
+
+    Attributes:
+        remarks: Warnings about its application.
+        is_first: The service had no site before this command.
+    """
+
+    urls: tuple[str, ...]
+    proxy: str
+    backend: str
+    file: str
+    is_changed: bool
+    remarks: tuple[str, ...] = ()
+    is_first: bool = False
+
+
 class ServiceChange(NamedTuple):
     """What `cert add` or `cert edit` asks for, besides the description.
 
@@ -26,6 +43,8 @@ class ServiceChange(NamedTuple):
         keeps_setup: The directory and the root helper stay as they are.
         keeps_command: COMMAND was read from the node's file, so root must not grant it anything.
         takes_source: See `CommandRequest`.
+        owns_place: Root's record of a site says that the files in the directory are this service's.
+        is_interim: This only obtains the certificate that a site needs, and prints no result.
     """
 
     names: tuple[str, ...] = ()
@@ -38,6 +57,9 @@ class ServiceChange(NamedTuple):
     keeps_setup: bool = False
     keeps_command: bool = False
     takes_source: bool = False
+    owns_place: bool = False
+    is_interim: bool = False
+    site: SiteResult | None = None
 
 
 def require_still_deployed(
@@ -200,6 +222,8 @@ def _format_options(config: ServiceDescription, names: Sequence[str]) -> dict[st
         "--from": config.source.certificate if config.source else "",
         "--from-key": config.source.key if config.source else "",
         "--from-ca": config.source.ca if config.source else "",
+        "--backend": config.backend,
+        "--network": ", ".join(config.networks),
         "--to": config.place,
         "--user": config.user,
         "--group-readable": flag[config.group_readable],

@@ -68,6 +68,12 @@ def fill_in(
     return config, container
 
 
+def find(ctx: CLIContext, entered: ServiceDescription) -> tuple[str, Container]:
+    """Return the engine and the container that `--container` names. Call this as root."""
+    engines, name = _parse_name(entered.container)
+    return container_lookup.find(engines, name, _read_description(ctx, entered.label))
+
+
 def keep_owner(
     config: ServiceDescription, previous: ServiceDescription, container: Container
 ) -> ServiceDescription:

@@ -51,6 +51,12 @@ def find(main_pid: int, ports: Collection[int]) -> Process | None:
     return next((one for one in family if not _LAUNCHER.fullmatch(one.name)), None)
 
 
+def list_ports(pid: int) -> tuple[set[int], set[int]]:
+    """Return the TCP ports at which a process listens, and all those in its network namespace."""
+    sockets = _read_listening_sockets(pid)
+    return {sockets[name] for name in sockets.keys() & _list_open_files(pid)}, set(sockets.values())
+
+
 def map_to_host(pid: int, table: str, number: int) -> int:
     """Translate a container's ID with the `uid_map` or `gid_map` of one of its processes."""
     for line in _read(pid, table).splitlines():

@@ -37,6 +37,7 @@ from broker.common.deploy.service import (
 from broker.common.deploy.sites import read_sites
 from broker.common.display.formatting import format_rfc3339
 from broker.common.errors import ConflictError, MeshError
+from broker.common.runtime.exit_codes import Exit
 from broker.wire.certificates.deployments import DeploymentReport
 from broker.wire.monitoring.problems import ProblemCode
 
@@ -55,7 +56,7 @@ def apply(
     before = _Before(service.read_config(), service.read_leaf())
     steps: list[UndoableStep] = []
     if not change.keeps_setup:
-        config, steps = _plan(ctx, service, config, before.config, change.names)
+        config, steps = _plan(ctx, service, config, before.config, change)
     config = announcing.decide(ctx, service, config, change.names)
     own_sites = certs.list_protected_sites(ctx, service)
 
@@ -66,7 +67,7 @@ def apply(
         changed_at=wall_clock_s(),
         takes_source=change.takes_source,
     )
-    status = None
+    status = _read_settled_status(service, config, change, before)
     removed = change.removed
     if before.config and before.leaf and not set(request.names) <= set(before.leaf.names):
         # The names may be approved only after this command has exited.
@@ -88,7 +89,22 @@ def apply(
     config = announcing.decide_granted(ctx, service, config, known)
     leaf = _require_deployed(ctx, service, config, status, change.names)
     assert status is not None
+    if change.is_interim:
+        return Exit.OK
     return _print_outcome(ctx, service, config, change, before, status, leaf)
+
+
+def _read_settled_status(
+    service: certs.ServiceFiles, config: ServiceDescription, change: ServiceChange, before: _Before
+) -> ServiceStatus | None:
+    """Return the status of a service whose site was just checked, if it needs no deployment.
+
+    That spares the proxy a reload, and a probe for a name that the site has already given up.
+    """
+    if change.site is None or config != before.config or (change.is_edit and not change.removed):
+        return None
+    status = service.read_status()
+    return status if status.report.state == "served" else None
 
 
 def _set_up_host(
@@ -102,7 +118,7 @@ def _set_up_host(
     if not change.keeps_command:
         _update_polkit_rule(ctx, config, previous)
     output.warn_about_copies(ctx, config, previous)
-    if change.container and not ctx.json:
+    if change.container and not (ctx.json or change.site):
         service_container.print_notes(ctx, config, change.container)
 
 
@@ -119,20 +135,25 @@ def _print_outcome(
     is_new = leaf != before.leaf
     use = source_use.inspect(config, change.preset)
     used = replace(leaf, names=tuple(name for name in leaf.names if name not in use.other_names))
-    instructions = _build_instructions(config, used, change.preset, change.container)
+    site = change.site
+    instructions = presets.Instructions("")
+    if site is None:
+        instructions = _build_instructions(config, used, change.preset, change.container)
     changes = []
-    if before.config and before.leaf:
+    if before.config and before.leaf and not (site and site.is_first):
         changes = service_changes.list_changes(
             before.config, config, before.leaf.names, leaf.names, change
         )
     local_names = announcing.confirm(ctx, service)
     if ctx.json:
         announcing.print_results(ctx, config, local_names)
-        payload = {"service": config.label, "not_after": format_rfc3339(leaf.not_after)}
+        payload: dict[str, object] = {"service": config.label}
+        payload |= {"not_after": format_rfc3339(leaf.not_after)}
         payload |= {"files": report.place, "served": report.state, **instructions._asdict()}
         payload |= {"dns": to_builtins(dns.check_names(ctx, service, local_names))}
         payload |= {"local_names": to_builtins(local_names)}
-        changed = is_new or config != before.config
+        payload |= {"site": output.describe_site(site) if site else None}
+        changed = is_new or config != before.config or bool(site and site.is_changed)
         schema = "cert-edit" if change.is_edit else "cert-add"
         ctx.screen.print_json_at_end(schema, payload | {"changed": changed, "changes": changes})
     else:
@@ -142,6 +163,8 @@ def _print_outcome(
         announcing.print_results(ctx, config, local_names)
         _print_dns_notes(ctx, service, change, before.config, config, before.leaf)
         output.print_names_without_site(ctx, change.preset, report, before.leaf, used)
+    if site:
+        return output.print_site_problems(ctx, service, report, site)
     if not change.is_edit:
         output.warn_about_ineffective_options(ctx, service, config, change.names, leaf)
     report = _warn_about_dropped_probes(ctx, config, report)
@@ -201,7 +224,8 @@ def _print_dns_notes(
 ) -> None:
     """An edit needs other records only if it adds a name, or probes another address."""
     keeps_probes = previous is not None and previous.probes == config.probes
-    if ctx.verbose or before is None or not (change.is_edit and keeps_probes):
+    has_new_site = bool(change.site and change.names)  # its certificate came first
+    if ctx.verbose or before is None or has_new_site or not (change.is_edit and keeps_probes):
         dns.print_notes(ctx, service)
     elif (leaf := service.read_leaf()) and set(leaf.names) - set(before.names):
         dns.print_notes(ctx, service, skipped=before.names)
@@ -212,14 +236,14 @@ def _plan(
     service: certs.ServiceFiles,
     config: ServiceDescription,
     previous: ServiceDescription | None,
-    names: tuple[str, ...],
+    change: ServiceChange,
 ) -> tuple[ServiceDescription, list[UndoableStep]]:
     source.require_separate_place(config)
     config, steps = destination.plan(ctx, config, previous)
-    if config.place:
+    if config.place and not change.owns_place:
         host_dir = ctx.paths.certificates / service.host
         destination.require_no_unrelated_files_overwritten(
-            config, names, list_configs(service.directory), host_dir
+            config, change.names, list_configs(service.directory), host_dir
         )
     return config, steps
 

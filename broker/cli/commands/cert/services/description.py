@@ -174,6 +174,7 @@ def finish(config: ServiceDescription, options: Mapping[str, Any]) -> ServiceDes
 def _require_companions(config: ServiceDescription) -> None:
     reload = "--reload UNIT, --container NAME or a COMMAND"
     for option, value, companion, usage in (
+        ("--network", config.networks, config.backend, "--backend [HOST:]PORT"),
         ("--user", config.user, config.place, "--to DIR"),
         ("--group-readable", config.group_readable, config.place, "--to DIR"),
         ("--pkcs12", config.pkcs12, config.place, "--to DIR"),

@@ -15,7 +15,7 @@ from broker.cli.context import CLIContext
 from broker.cli.node.certificates import summarize_file
 from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.node.system_tools import run_system_command
-from broker.cli.service import root_helper
+from broker.cli.service import root_helper, site_records
 from broker.cli.service.polkit import get_hook_user_name
 from broker.cli.service.undoable_steps import UndoableStep, apply_steps_or_roll_back
 from broker.cli.service.unit import build_systemd_unit, is_systemd_running
@@ -279,6 +279,8 @@ def undo(ctx: CLIContext, label: str, config: ServiceDescription | None, *, keep
     have other uses for them.
     """
     with run_as_root_if_started_as_root() as is_root:
+        # The proxy would not load without them.
+        keep |= any(site.label == label and site.is_live for site in site_records.list_all())
         helper = root_helper.find(ctx.home)
         recorded = helper.read_description(label) if helper else None
         if helper and helper.has_description(label) and not is_root:
@@ -300,8 +302,17 @@ def release_all(ctx: CLIContext) -> None:
     A service may not start without its files, so they are not deleted.
     """
     directory = ctx.paths.certificates / SERVICES_DIR
+    sites = {site.label: site for site in site_records.list_live(ctx.home)}
+    for site in sites.values():
+        ctx.screen.warn(
+            ProblemCode.SERVICE_FILES_ABANDONED,
+            f"the site {site.file} stays, but its certificate in {site.place} is no longer "
+            f"renewed; to end it, delete the site, reload {site.proxy}, and only then delete the "
+            "certificate",
+            site.label,
+        )
     for config in list_configs(directory):
-        if config.place:
+        if config.place and config.label not in sites:
             ctx.screen.warn(
                 ProblemCode.SERVICE_FILES_ABANDONED,
                 f"the files of {config.label} in {config.place}, including its key, are no longer "

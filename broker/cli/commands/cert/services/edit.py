@@ -27,7 +27,7 @@ from broker.cli.context import CLIContext
 from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.probe_option import NO_PROBE
-from broker.cli.service import hook_problems
+from broker.cli.service import hook_problems, site_records
 from broker.common.deploy.containers import Container
 from broker.common.deploy.messages import Destination, Source
 from broker.common.deploy.service import ServiceDescription
@@ -36,6 +36,8 @@ from broker.common.errors import ConflictError, ForbiddenError, NotFoundError
 
 _UNSET: dict[str, tuple[str, object]] = {
     "from-ca": ("source_ca", ""),
+    "backend": ("backend", ""),
+    "network": ("networks", ()),
     "to": ("place", ""),
     "user": ("user", ""),
     "group-readable": ("group_readable", False),
@@ -66,7 +68,14 @@ _NODE_FIELDS = {
 _RELOADERS = ("reload", "restart", "container")
 
 
-@click.command("edit", cls=CommandWithGlobalOptions)
+@click.command(
+    "edit",
+    cls=CommandWithGlobalOptions,
+    epilog="\b\nExamples:\n"
+    "  sudo certmesh cert edit wiki --backend 3001\n"
+    "  sudo certmesh cert edit wiki --add-name wiki.home.arpa\n"
+    "  sudo certmesh cert edit wiki --unset backend",
+)
 @click.option("--add-name", "names", multiple=True, metavar="NAME", help="Name to add. Repeatable.")
 @click.option(
     "--unset",
@@ -85,6 +94,7 @@ def edit(
     removed: tuple[str, ...],
     reset_crl_test: tuple[str, ...],
     share: bool,
+    dry_run: bool,
     unset: tuple[str, ...],
     **options: Any,
 ) -> int:
@@ -106,8 +116,11 @@ def edit(
     needs_setup = bool(given.keys() - _NODE_FIELDS or (previous.container and given.get("probes")))
     renames_source = bool(previous.source and (names or removed))
     needs_setup |= renames_source  # root checks the names
+    site = _read_site(ctx, label, given, is_affected=bool(needs_setup or names or removed))
+    needs_setup |= site is not None
     if needs_setup:
-        config, container = _change_setup(ctx, _read_trusted(ctx, service, previous), given)
+        saved = replace(_read_trusted(ctx, service, previous), backend="", networks=())
+        config, container = _change_setup(ctx, saved, _keep_site_options(site, given))
     else:
         config = _change_node_fields(previous, given)
         container = None
@@ -130,7 +143,7 @@ def edit(
         keeps_setup=not needs_setup,
         keeps_command="command" not in given and config.command == previous.command,
     )
-    return deployment.apply(ctx, service, config, change)
+    return _carry_out(ctx, service, config, change, site, dry_run=dry_run)
 
 
 edit.params += [
@@ -138,6 +151,54 @@ edit.params += [
     for parameter in add.add.params
     if parameter.name not in {"names", "preset", "use"}
 ]
+
+
+def _carry_out(
+    ctx: CLIContext,
+    service: certs.ServiceFiles,
+    config: ServiceDescription,
+    change: changes.ServiceChange,
+    site: site_records.SiteRecord | None,
+    *,
+    dry_run: bool,
+) -> int:
+    from broker.cli.commands.cert.services.sites import defaults, publishing, removal  # noqa: PLC0415 (`cert list` is faster without)
+
+    if config.backend and not change.keeps_setup:
+        defaults.require_root(config.label)
+        return publishing.apply(ctx, service, config, change, dry_run=dry_run)
+    if dry_run:
+        raise click.UsageError("--dry-run requires a change to a site, as with --backend")
+    if site:
+        removal.end(ctx, site)
+    return deployment.apply(ctx, service, config, change)
+
+
+def _read_site(
+    ctx: CLIContext, label: str, given: dict[str, Any], *, is_affected: bool
+) -> site_records.SiteRecord | None:
+    """Return root's record of the service's site, if this edit has to change or check it."""
+    from broker.cli.commands.cert.services.sites import defaults  # noqa: PLC0415 (as above)
+
+    record = site_records.read_own(ctx.home, label)
+    if record is None or not (record.is_written or "backend" in given):
+        return None
+    with run_as_root_if_started_as_root() as is_root:
+        if not is_affected and (given or not is_root):
+            return None
+    defaults.require_root(label)
+    return record
+
+
+def _keep_site_options(
+    site: site_records.SiteRecord | None, given: dict[str, Any]
+) -> dict[str, Any]:
+    """Add the site's options from root's record. Its port is not probed once it is gone."""
+    if site is None:
+        return given
+    if not given.get("backend", site.backend):
+        return {"probes": ()} | given
+    return {"backend": site.backend, "networks": site.networks} | given
 
 
 def _select_given(options: dict[str, Any], unset: tuple[str, ...]) -> dict[str, Any]:

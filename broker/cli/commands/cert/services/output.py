@@ -37,6 +37,9 @@ def print_result(
     *,
     is_new: bool,
 ) -> None:
+    if change.site:
+        _print_site(ctx, change.site)
+        return
     label = config.label
     names = ", ".join(leaf.names)
     report = status.report
@@ -73,6 +76,31 @@ def print_result(
     elif config.destination.has_reload and not (config.probes or _has_declined_probe(change)):
         command = _format_edit(ctx, label, "--probe PORT")
         ctx.screen.print_note(f"to check that the service really serves it: {command}")
+
+
+def _print_site(ctx: CLIContext, site: changes.SiteResult) -> None:
+    verb = "is" if len(site.urls) == 1 else "are"
+    ctx.screen.line(f"{', '.join(site.urls)} {verb} served by {site.proxy}, from {site.backend}")
+
+
+def describe_site(site: changes.SiteResult) -> dict[str, object]:
+    return {"urls": site.urls, "proxy": site.proxy, "backend": site.backend, "file": site.file}
+
+
+def print_site_problems(
+    ctx: CLIContext, service: certs.ServiceFiles, report: DeploymentReport, site: changes.SiteResult
+) -> int:
+    """Say what may keep visitors from a site, and return the exit status.
+
+    The site is right even if its application is stopped, so that is only a warning.
+    """
+    sys.stdout.flush()
+    problem = "" if report.is_backend_down else report.detail
+    for warning in filter(None, (*site.remarks, problem)):
+        ctx.screen.warn(ProblemCode.SERVICE_PROBLEM, warning, service.label)
+    if not problem and (remark := read_last_deployment_result(service.path).detail):
+        ctx.screen.print_note(remark)
+    return Exit.ATTENTION if problem else Exit.OK
 
 
 def print_names_without_site(

@@ -11,6 +11,7 @@ from broker.cli.context import CLIContext
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.revocation import enforcement
 from broker.cli.revocation import options as revoking
+from broker.cli.service import site_records
 from broker.common.deploy.service import ServiceDescription
 from broker.common.display.services import build_revocation_error
 from broker.common.duration import Duration
@@ -52,6 +53,8 @@ def remove(
     --reload, --container, --pkcs12 or a command for the root helper. First remove them from the
     service's configuration: they stay if the service still seems to use them.
 
+    A site from --backend is removed first. If you have edited its file, that and the copies stay.
+
     Its sites from `trust check` are no longer tested. A service with the same name on another host
     is never affected.
 
@@ -70,24 +73,51 @@ def remove(
     if wait is not None:
         _check_wait(ctx, service, revoke=revoke)
     existed = service.config_file.exists()
+    site = site_records.read_own(ctx.home, label)
     also = ""
-    if config and not keep_files and destination.has_own_files(config.destination):
-        if use := _find_use(service, config):
-            keep_files = True
-            ctx.screen.warn(
-                ProblemCode.SERVICE_FILES_ABANDONED,
-                f"the copies in {config.place} will stay, because {use}; delete them once the "
-                "service no longer needs them",
-                label,
-            )
-        else:
+    if site:
+        also = _describe_site_removal(site, keep_files=keep_files or config is None)
+    elif config and not keep_files and destination.has_own_files(config.destination):
+        keep_files = _warn_if_used(ctx, config, _find_use(service, config))
+        if not keep_files:
             also = f", and its files in {config.place}, without which it may not start"
     if dry_run:
         return _preview(ctx, service, also, revoke=revoke)
-    if existed or revoke:
+    if existed or revoke or site:
         action = "Revoke the certificates and delete" if revoke else "Delete"
         ctx.confirm(f"{action} {_name_key(service)} on this host{also}?")
     return _carry_out(ctx, service, config, wait, revoke=revoke, keep_files=keep_files)
+
+
+def _describe_site_removal(site: site_records.SiteRecord, *, keep_files: bool) -> str:
+    from broker.cli.commands.cert.services.sites import removal  # noqa: PLC0415 (`cert list` is faster without)
+
+    if not (action := removal.describe(site)):
+        return ""
+    return ("" if keep_files else f", and its files in {site.place}") + f", and {action}"
+
+
+def _remove_site(
+    ctx: CLIContext, service: ServiceFiles, config: ServiceDescription | None, *, keep_files: bool
+) -> bool:
+    """Remove the service's site, and return whether its copies have to stay."""
+    from broker.cli.commands.cert.services.sites import removal  # noqa: PLC0415 (as above)
+
+    use = removal.remove(ctx, service.label, f"cert remove {service.label}")
+    if config is None or keep_files:
+        return keep_files
+    return _warn_if_used(ctx, config, use or _find_use(service, config))
+
+
+def _warn_if_used(ctx: CLIContext, config: ServiceDescription, use: str) -> bool:
+    if use:
+        ctx.screen.warn(
+            ProblemCode.SERVICE_FILES_ABANDONED,
+            f"the copies in {config.place} will stay, because {use}; delete them once the "
+            "service no longer needs them",
+            config.label,
+        )
+    return bool(use)
 
 
 def _name_key(service: ServiceFiles) -> str:
@@ -127,7 +157,7 @@ def _preview(ctx: CLIContext, service: ServiceFiles, also: str, *, revoke: bool)
     if sites := list_protected_sites(ctx, service):
         steps.append(f"stop testing {', '.join(sites)}")
     exists = service.config_file.exists()
-    if exists:
+    if exists or also:
         steps.append(f"delete {_name_key(service)} on this host{also}")
     text = "; ".join(f"would {step}" for step in steps)
     return revoking.finish_dry_run(
@@ -155,16 +185,19 @@ def _carry_out(
     is_lost = ctx.screen.has_problem(ProblemCode.SERVICE_PROBLEM)  # the warning of `release`
     was_issued = service.read_leaf() is not None
     sites = list_protected_sites(ctx, service)
+    had_site = site_records.read_own(ctx.home, label) is not None
+    if had_site:
+        keep_files = _remove_site(ctx, service, config, keep_files=keep_files)
     emptied = service.delete(ctx, keep_files=keep_files or not existed)
     protected_sites.end(ctx, sites)
     if not ctx.json:
-        _print_revocation(ctx, service, existed=existed, revoke=revoke, revoked=revoked)
+        _print_revocation(ctx, service, existed=existed or had_site, revoke=revoke, revoked=revoked)
         if existed:
             _print_removal(ctx, label, config, emptied, stays_valid=was_issued and not revoke)
     payload: dict[str, Any] = {
         "service": label,
         "state": "removed",
-        "changed": existed or revoked,
+        "changed": existed or revoked or had_site,
         "revoked": revoked,
     }
     status: int = Exit.OK
@@ -202,7 +235,8 @@ def _print_removal(
     ctx.screen.line(f"removed {label}; its certificate will no longer be {upkeep}")
     if emptied:
         ctx.screen.line(f"deleted its files in {emptied}")
-        ctx.screen.print_note("if the server's settings still name them, it will not restart")
+        if not (config and config.backend):
+            ctx.screen.print_note("if the server's settings still name them, it will not restart")
     elif config is not None and config.place:
         ctx.screen.print_note(f"the copies in {config.place}, including the key, were kept")
     if source:

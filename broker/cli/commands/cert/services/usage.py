@@ -9,6 +9,7 @@ from pathlib import Path
 
 from broker.cli.commands.cert.services import server_config
 from broker.cli.node.privileges import run_as_root_if_started_as_root
+from broker.cli.service import site_records
 from broker.common.deploy import containers, programs
 from broker.common.deploy.service import ServiceDescription
 from broker.common.deploy.units import ReloadError
@@ -27,7 +28,7 @@ def find_use(config: ServiceDescription, certificate: Path, name: str) -> str:
     with run_as_root_if_started_as_root() as is_root:
         if location := _find_reference(config.place):
             return f"{location} refers to them"
-        if is_root and config.has_reload and (container := _find_mount(config)):
+        if is_root and _may_be_mounted(config) and (container := _find_mount(config)):
             return f"the container {container} mounts them"
     for target in config.probes if config.destination.has_reload else ():
         with suppress(OSError, ValueError):
@@ -35,6 +36,11 @@ def find_use(config: ServiceDescription, certificate: Path, name: str) -> str:
             if served[0] == ssl.PEM_cert_to_DER_cert(certificate.read_text()):
                 return f"{target} serves the certificate"
     return ""
+
+
+def _may_be_mounted(config: ServiceDescription) -> bool:
+    """A proxy with sites of certmesh's mounts all their files, also those that it does not read."""
+    return config.has_reload and not Path(config.place).is_relative_to(site_records.DIRECTORY)
 
 
 def _find_mount(config: ServiceDescription) -> str:

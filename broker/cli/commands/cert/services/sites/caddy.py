@@ -1,0 +1,187 @@
+"""Fit a site into Caddy's configuration, which is read as the JSON that Caddy makes of it."""
+
+import http.client
+import json
+import re
+import socket
+from collections.abc import Iterator
+from contextlib import closing
+from fnmatch import fnmatchcase
+from pathlib import Path
+from typing import Any
+
+from typing_extensions import override
+
+from broker.cli.commands.cert.services.sites import templates
+from broker.cli.commands.cert.services.sites.configuration import Configuration, Route
+from broker.cli.commands.cert.services.sites.process import Proxy
+from broker.cli.commands.cert.services.sites.templates import HTTP_PORT, HTTPS_PORT, Site
+from broker.cli.service.site_records import Trial
+from broker.common.errors import ConflictError
+from broker.common.settings.advertised_addresses import split_host_and_port
+from broker.wire.hostname import is_dns_name
+
+ADMIN_ADDRESS = "localhost:2019"
+ADMIN_TIMEOUT_S = 10
+CONFIG_BYTES_MAX = 16 << 20
+_ADAPTER = ("--adapter", "caddyfile")
+_BY_HAND = "omit --backend, and write the site yourself"
+
+
+class Caddy(Configuration):
+    def __init__(self, proxy: Proxy) -> None:
+        super().__init__(proxy)
+        words = proxy.reload_command
+        name = words[words.index("--config") + 1] if "--config" in words else "Caddyfile"
+        self._main = Path(f"/proc/{proxy.program.pid}/cwd").readlink() / name
+        self._json = json.loads(proxy.run("adapt", *_ADAPTER, "--config", str(self._main)))
+        self._http = self._json.get("apps", {}).get("http", {})
+        self._servers = list(self._http.get("servers", {}).values())
+
+    @property
+    def _directory(self) -> Path:
+        if self.proxy.container:
+            return self.proxy.shared_directory / "sites"
+        return self._main.parent / "certmesh.d"
+
+    @override
+    def choose_file(self, label: str) -> Path:
+        return self._directory / f"{label}.caddy"
+
+    @override
+    def find_missing_include(self) -> str:
+        sites = self.proxy.translate(self._directory) or str(self._directory)
+        imports = re.findall(r'(?m)^\s*import\s+"?([^\s"]+)', self.proxy.read(self._main))
+        is_read = any(fnmatchcase(f"{sites}/*.caddy", str(self._main.parent / i)) for i in imports)
+        return "" if is_read or self.mentions(templates.STATUS_PATH) else f"import {sites}/*.caddy"
+
+    @override
+    def list_routes(self) -> set[Route]:
+        routes = set()
+        for server in self._servers:
+            examples = (host.replace("*", "certmesh-check") for host in _list_hosts(server))
+            names = list(filter(is_dns_name, examples))
+            for _, port in _list_listens(server):
+                is_tls = port == HTTPS_PORT or "tls_connection_policies" in server
+                is_tls |= port != HTTP_PORT and bool(names) and not _is_skipped(server, names)
+                routes |= {Route(name, port, is_tls) for name in names}
+                if is_tls:  # its automatic redirect
+                    routes |= {Route(name, HTTP_PORT, is_tls=False) for name in names}
+                # Where no site matches, Caddy's empty page becomes a redirect with the first TLS.
+                if is_tls or not all(any(_list_hosts(one)) for one in server.get("routes", ())):
+                    routes.add(Route("", port, is_tls))
+        return routes
+
+    @override
+    def mentions(self, text: str) -> bool:
+        return text in json.dumps(self._json)
+
+    @override
+    def require_safe_reload(self) -> None:
+        (running,) = self.proxy.map_in_network(self._fetch_running, [self._json.get("admin", {})])
+        if _normalize(running or {}) != _normalize(self._json):
+            raise ConflictError(
+                f"{self.proxy.title} runs another configuration than {self._main}, and a reload "
+                "would replace it; nothing was changed",
+                hint="put any routes from its admin API into that file; then run "
+                f"{self.proxy.reload_hint}, and repeat this command",
+            )
+
+    def _fetch_running(self, admin: dict[str, Any]) -> object:
+        address = admin.get("listen", ADMIN_ADDRESS).removeprefix("tcp/")
+        try:
+            if admin.get("disabled"):
+                raise ConnectionError("it is turned off")
+            with closing(self._connect(address)) as connection:
+                connection.request("GET", "/config/")
+                return json.loads(connection.getresponse().read(CONFIG_BYTES_MAX))
+        except (OSError, ValueError, http.client.HTTPException) as error:
+            raise ConflictError(
+                f"cannot ask the admin API of {self.proxy.title}, which a reload needs ({error}); "
+                "nothing was changed",
+                hint=f"allow it at {ADMIN_ADDRESS} and restart Caddy, or {_BY_HAND}",
+            ) from None
+
+    def _connect(self, address: str) -> http.client.HTTPConnection:
+        if not address.startswith("unix/"):
+            host, port = split_host_and_port(address)
+            return http.client.HTTPConnection(host or "localhost", port, timeout=ADMIN_TIMEOUT_S)
+        connection = http.client.HTTPConnection("127.0.0.1")
+        connection.sock = socket.socket(socket.AF_UNIX)
+        connection.sock.settimeout(ADMIN_TIMEOUT_S)
+        path = address.removeprefix("unix/").partition("|")[0]
+        connection.sock.connect(str(self.proxy.locate(path)))
+        return connection
+
+    @override
+    def plan(self, site: Site, file: Path, own_names: tuple[str, ...]) -> Trial:
+        # Caddy accepts a second site for a name, and that may answer without the first's password.
+        hosts = [host for server in self._servers for host in _list_hosts(server)]
+        line = self.find_missing_include()
+        for name in set(site.names) - set(() if line else own_names):
+            if any(
+                fnmatchcase(name, host) and host.count(".") == name.count(".") for host in hosts
+            ):
+                raise self._build_name_error(name, "")
+        if self._http.get("https_port", HTTPS_PORT) != HTTPS_PORT:
+            raise ConflictError(f"{self._main} sets https_port; nothing was changed", hint=_BY_HAND)
+        self._require_free_port(HTTPS_PORT)
+        text = templates.render_caddy(
+            site,
+            f"{self.proxy.translate(file.parent)}/{site.label}.d/*.caddy",
+            self._list_bound(HTTPS_PORT),
+            self._choose_http_addresses(),
+        )
+        if line:
+            return Trial(text, str(self._main), f"\n{line}\n")
+        return Trial(text)
+
+    def _list_bound(self, port: int) -> list[str]:
+        """Return the addresses that the sites on a port are limited to."""
+        hosts = {host for s in self._servers for host, at in _list_listens(s) if at == port}
+        return [] if "" in hosts else sorted(hosts)
+
+    def _choose_http_addresses(self) -> list[str] | None:
+        """Return where to redirect from port 80, or None if Caddy does not have that port."""
+        if any(port == HTTP_PORT for s in self._servers for _, port in _list_listens(s)):
+            return self._list_bound(HTTP_PORT)
+        has_no_redirects = r"(?m)^\s*auto_https\s.*\b(off|disable_redirects)\b"
+        if "http_port" in self._http or re.search(has_no_redirects, self.proxy.read(self._main)):
+            return None
+        self._require_free_port(HTTP_PORT)  # Caddy opens it for any HTTPS site
+        return self._list_bound(HTTPS_PORT)
+
+    @override
+    def rehearse(self, file: Path, trial: Trial) -> None:
+        """Test a new site. Caddy cannot read a second version of a site beside the first."""
+        if trial.text and not file.exists():
+            before = f"import {self._main}\n"
+            check = ("validate", *_ADAPTER, "--config")
+            self._test_copy(self._main, before + trial.text, before, *check)
+
+
+def _list_listens(server: dict[str, Any]) -> list[tuple[str, int]]:
+    found = (split_host_and_port(one) for one in server.get("listen", ()) if "/" not in one)
+    return [(host, port) for host, port in found if port]
+
+
+def _is_skipped(server: dict[str, Any], names: list[str]) -> bool:
+    automatic = server.get("automatic_https", {})
+    return bool(automatic.get("disable")) or set(names) <= set(automatic.get("skip", ()))
+
+
+def _list_hosts(value: object) -> Iterator[str]:
+    """Yield the names in the host matchers, at any depth."""
+    if isinstance(value, dict):
+        if isinstance(hosts := value.get("host"), list):
+            yield from (str(host).lower() for host in hosts)
+        value = list(value.values())
+    for item in value if isinstance(value, list) else ():
+        yield from _list_hosts(item)
+
+
+def _normalize(value: object) -> object:
+    """Drop what varies for one Caddyfile: the order of some lists, and the spelling of its path."""
+    if isinstance(value, dict):
+        return {key: _normalize(item) for key, item in sorted(value.items()) if key != "hide"}
+    return sorted(map(_normalize, value), key=repr) if isinstance(value, list) else value

@@ -1,0 +1,76 @@
+"""Complete the options of `cert add --backend` from the proxy that will serve the site."""
+
+import click
+from msgspec.structs import replace
+
+from broker.cli.commands.cert.services import certs
+from broker.cli.commands.cert.services import container as service_container
+from broker.cli.commands.cert.services.sites import process
+from broker.cli.context import CLIContext
+from broker.cli.node.privileges import run_as_root_if_started_as_root
+from broker.cli.service import site_records
+from broker.common.deploy.service import ServiceDescription
+from broker.common.errors import ConflictError, ForbiddenError
+from broker.common.settings.probe_target import normalize_probe_target
+
+
+def require_root(label: str) -> None:
+    with run_as_root_if_started_as_root() as is_root:
+        if not is_root:
+            raise ForbiddenError(
+                f"only root can change the proxy's site for {label}",
+                hint="repeat the command with sudo",
+            )
+
+
+def fill_in(
+    ctx: CLIContext, entered: ServiceDescription, preset: str | None
+) -> tuple[ServiceDescription, str | None]:
+    """Return the options with those of the proxy, and its preset if it runs on the host."""
+    certs.check_label(entered.label)
+    chosen = preset or entered.server
+    is_other_program = (preset or entered.unit) and chosen not in process.KINDS
+    if is_other_program or entered.command or entered.restart or entered.use == "client":
+        raise click.UsageError(
+            "--backend writes a site for nginx or Caddy and reloads it, so it cannot be used with "
+            "another program, --restart, --use client or a COMMAND"
+        )
+    require_root(entered.label)
+    if entered.crl_reload is None:  # the site reads no CRL, and a reload of Caddy ends WebSockets
+        entered = replace(entered, crl_reload=False)
+    with run_as_root_if_started_as_root():
+        if entered.container:
+            return _fill_in_container(ctx, entered), preset
+        record = site_records.read_own(ctx.home, entered.label)
+        recorded = record.proxy if record and record.is_written else ""
+        return entered, chosen or recorded or process.choose_on_host()
+
+
+def _fill_in_container(ctx: CLIContext, entered: ServiceDescription) -> ServiceDescription:
+    engine, container = service_container.find(ctx, entered)
+    if (proxy := process.inspect_container(engine, container)) is None:
+        raise process.build_stopped_error("", container.plain_name)
+    port = proxy.find_public_port()
+    return replace(
+        entered,
+        place=entered.place or str(proxy.shared_directory / "certs" / entered.label),
+        command=tuple(proxy.reload_command),
+        probes=entered.probes or ((normalize_probe_target(str(port)),) if port else ()),
+    )
+
+
+def require_no_site(ctx: CLIContext, label: str, *, dry_run: bool) -> None:
+    """Refuse a `cert add` without --backend that would leave a site without its options."""
+    if dry_run:
+        raise click.UsageError("--dry-run requires --backend [HOST:]PORT")
+    record = site_records.read_own(ctx.home, label)
+    if record and record.is_written:
+        raise ConflictError(
+            f"{label} has the site {record.file}, and this command lacks its --backend; nothing "
+            "was changed",
+            hint=f"add --backend {record.backend}; to end the site, run: sudo "
+            + ctx.format_command(f"cert edit {label} --unset backend"),
+        )
+    with run_as_root_if_started_as_root() as is_root:
+        if record and is_root:  # it was waiting for its certificate, and is no longer wanted
+            site_records.delete(label)

@@ -1,0 +1,117 @@
+"""What `cert add --backend` tells the user before it changes anything."""
+
+import json
+from http import HTTPStatus
+
+from broker.cli.commands.cert.services.container import SELINUX
+from broker.cli.commands.cert.services.sites import answers, options
+from broker.cli.commands.cert.services.sites.configuration import Configuration, Route
+from broker.cli.commands.cert.services.sites.planning import Plan
+from broker.cli.commands.cert.services.sites.process import Proxy
+from broker.cli.commands.cert.services.sites.templates import HTTPS_PORT
+from broker.cli.context import CLIContext
+from broker.cli.service.site_records import SiteRecord
+from broker.common.host import listeners
+from broker.common.runtime.exit_codes import Exit
+from broker.common.settings.advertised_addresses import join_host_port, split_host_and_port
+from broker.common.settings.validation import is_loopback
+from broker.wire.monitoring.problems import ProblemCode
+
+SCHEMA = "cert-site-plan"
+
+
+def list_missing_setup(current: Configuration) -> str:
+    """Return the lines that a container needs once, before any site, or ""."""
+    proxy = current.proxy
+    if proxy.container is None:
+        return ""
+    shared = proxy.shared_directory
+    compose = ""
+    if not proxy.translate(shared):
+        volume = f"{shared}:{shared}:{'ro,z' if SELINUX.exists() else 'ro'}"
+        compose += f"volumes:\n  - {json.dumps(volume)}\n"
+    if not proxy.find_public_port():
+        compose += 'ports:\n  - "443:443"\n'
+    lines = f"# In its Compose file, or with -v and -p:\n{compose}" if compose else ""
+    if include := current.find_missing_include():
+        where = "its Caddyfile" if proxy.kind == "caddy" else "the http block of its nginx.conf"
+        lines += f"# At the end of {where}:\n{include}\n"
+    return lines
+
+
+def print_setup(ctx: CLIContext, proxy: Proxy, label: str, lines: str, *, dry_run: bool) -> int:
+    ctx.screen.warn(
+        ProblemCode.SERVICE_FILES_UNREADABLE,
+        f"{proxy.title} needs these lines once, for all its sites. Add them, recreate the "
+        "container, and repeat this command; nothing was changed",
+        label,
+    )
+    if ctx.json:
+        payload = {"service": label, "file": "", "text": "", "settings": lines}
+        ctx.screen.print_json(SCHEMA, payload | {"changed": False, "dry_run": dry_run})
+    else:
+        ctx.screen.verbatim.print_multiline(lines)
+    return Exit.ATTENTION
+
+
+def print_dry_run(ctx: CLIContext, plan: Plan, remark: str) -> int:
+    new = plan.new
+    if ctx.json:
+        payload = {"service": new.label, "file": new.file, "text": plan.trial.text}
+        payload |= {"settings": plan.trial.import_line.strip()}
+        ctx.screen.print_json(SCHEMA, payload | {"changed": plan.is_needed, "dry_run": True})
+        return Exit.OK
+    ctx.screen.print_note(_describe_exposure(plan) + remark)
+    action = f"would write {_describe_change(plan)}" if plan.is_needed else f"would keep {new.file}"
+    ctx.screen.print_note(f"{action}:")
+    ctx.screen.verbatim.print_multiline(plan.trial.text.expandtabs(4))
+    return Exit.OK
+
+
+def confirm(ctx: CLIContext, plan: Plan, remark: str) -> None:
+    ctx.screen.print_note(_describe_exposure(plan) + remark)
+    ctx.confirm(f"Write {_describe_change(plan)}?")
+
+
+def describe_reload(proxy: Proxy) -> str:
+    cost = ", which closes its open WebSockets" if proxy.kind == "caddy" else ""
+    return f"reload {proxy.title}{cost}"
+
+
+def _describe_change(plan: Plan) -> str:
+    caddyfile = plan.trial.caddyfile
+    append = f", append an import line to {caddyfile}," if caddyfile else ""
+    return f"{plan.new.file}{append} and {describe_reload(plan.current.proxy)}"
+
+
+def _describe_exposure(plan: Plan) -> str:
+    site = plan.new
+    who = f"on {', '.join(site.networks) or 'your private networks'}"
+    if site.networks == options.ANY:
+        who = "who can connect to this host, also from the internet,"
+    is_hidden = is_loopback(split_host_and_port(site.backend)[0])
+    is_hidden &= not _find_other_listener(plan.current.proxy, site.backend)
+    is_hidden &= not plan.old.text or plan.old.backend != site.backend
+    now = ", which only this host can reach now" if is_hidden else ""
+    return f"This lets everyone {who} reach {site.backend}{now}."
+
+
+def _find_other_listener(proxy: Proxy, backend: str) -> str:
+    """Return where an application on this host also listens for other machines, or ""."""
+    host, port = split_host_and_port(backend)
+    bound = (
+        listeners.list_addresses(port) if is_loopback(host) and not proxy.has_own_network else []
+    )
+    return next((join_host_port(str(one), port) for one in bound if not one.is_loopback), "")
+
+
+def list_remarks(proxy: Proxy, site: SiteRecord) -> tuple[str, ...]:
+    """Ask for the site as a client does, and return what its operator should know."""
+    questions = answers.list_questions(proxy, [Route(site.names[0], HTTPS_PORT, is_tls=True)])
+    statuses = {answer.status for answer in answers.ask_all(proxy, questions).values()}
+    if statuses & {HTTPStatus.BAD_GATEWAY, HTTPStatus.GATEWAY_TIMEOUT}:
+        return (f"nothing answers {proxy.title} at {site.backend}; start the application there",)
+    if other := _find_other_listener(proxy, site.backend):
+        risk = f"the application also listens on {other}, where clients reach it without HTTPS"
+        return (f"{risk}; make it listen only on 127.0.0.1",)
+    return ()

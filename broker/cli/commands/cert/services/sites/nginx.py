@@ -1,0 +1,165 @@
+"""Fit a site into nginx's configuration, so that it takes no client from another site."""
+
+import re
+from pathlib import Path
+
+from typing_extensions import override
+
+from broker.cli.commands.cert.services.sites import nginx_syntax, templates
+from broker.cli.commands.cert.services.sites.configuration import Configuration, Route
+from broker.cli.commands.cert.services.sites.process import Proxy
+from broker.cli.commands.cert.services.sites.templates import HTTP_PORT, HTTPS_PORT, Site
+from broker.cli.service.site_records import Trial
+from broker.common.errors import ConflictError
+from broker.common.settings.advertised_addresses import join_host_port, split_host_and_port
+from broker.wire.hostname import is_dns_name, is_ip_address
+
+PREFIX = "zz-certmesh-"
+"""nginx reads a directory in order, and makes the first site on a port its default."""
+SITE_DIRECTORIES = ("sites-enabled", "conf.d", "http.d", "vhosts.d")
+DNS_PORT = 53
+
+
+class Nginx(Configuration):
+    def __init__(self, proxy: Proxy) -> None:
+        super().__init__(proxy)
+        self._options = proxy.reload_command[3:]
+        self._files = nginx_syntax.split_dump(proxy.run("-T", *self._options))
+        self._main = Path(next(iter(self._files)))
+        self._layout = nginx_syntax.parse(self._files)
+
+    @override
+    def choose_file(self, label: str) -> Path:
+        name = f"{PREFIX}{label}.conf"
+        if self.proxy.container:
+            return self.proxy.shared_directory / "sites" / name
+        for pattern in reversed(self._layout.includes):
+            file = Path(pattern).with_name(name)
+            is_read = nginx_syntax.matches(pattern, str(file)) and file.parent.is_dir()
+            if is_read and file.parent.name in SITE_DIRECTORIES:
+                return file
+        raise ConflictError(
+            f"{self._main} includes no directory of sites; nothing was changed",
+            hint=f"create {self._main.parent}/conf.d, and end the http block with: "
+            "include conf.d/*.conf;",
+        )
+
+    @override
+    def find_missing_include(self) -> str:
+        shared = self.proxy.shared_directory
+        sites = f"{self.proxy.translate(shared) or shared}/sites"
+        is_read = (nginx_syntax.matches(p, f"{sites}/{PREFIX}.conf") for p in self._layout.includes)
+        return "" if any(is_read) else f"include {sites}/*.conf;"
+
+    @override
+    def list_routes(self) -> set[Route]:
+        layout = self._layout
+        return {
+            Route(name, port, any("ssl" in one.options for one in layout.list_listens(port)))
+            for server in layout.servers
+            for port in {listen.port for listen in server.listens} - {0}
+            for name in ("", *map(_choose_example, server.names))
+        }
+
+    @override
+    def mentions(self, text: str) -> bool:
+        return text in self._layout.flattened
+
+    @override
+    def require_safe_reload(self) -> None:
+        """Accept any state, because nginx does not tell which configuration it has loaded."""
+
+    @override
+    def plan(self, site: Site, file: Path, own_names: tuple[str, ...]) -> Trial:
+        seen = self._translate(file)
+        new_names = set(site.names) - set(own_names if seen in self._files else ())
+        for server in self._layout.servers:
+            for name in new_names:
+                if server.file != seen and any(nginx_syntax.covers(n, name) for n in server.names):
+                    raise self._build_name_error(name, f", in {server.file}")
+        extras = self._main.parent / "certmesh.d"
+        if self.proxy.container:
+            extras = Path(seen).parent
+        backend, resolvers = self._resolve(site.backend)
+        text = templates.render_nginx(
+            site._replace(backend=backend),
+            f"{extras}/{site.label}.d/*.conf",
+            self._choose_https_endpoints(),
+            self._list_http_endpoints(),
+            resolvers,
+        )
+        self._require_same_defaults(nginx_syntax.parse(self._files | {seen: text}))
+        return Trial(text)
+
+    @override
+    def rehearse(self, file: Path, trial: Trial) -> None:
+        changed = nginx_syntax.parse(self._files | {self._translate(file): trial.text})
+        self._test_copy(
+            self._main, changed.flattened, self._layout.flattened, "-t", *self._options, "-c"
+        )
+
+    def _translate(self, file: Path) -> str:
+        return f"{self.proxy.translate(file.parent)}/{file.name}"
+
+    def _choose_https_endpoints(self) -> list[str]:
+        """Copy the endpoints in use. nginx cannot add a wildcard beside an address by a reload."""
+        self._require_free_port(HTTPS_PORT)
+        listens = self._layout.list_listens(HTTPS_PORT)
+        endpoints = {one.endpoint for one in listens}
+        secure = {one.endpoint for one in listens if "ssl" in one.options}
+        relayed = {one.endpoint for one in listens if "proxy_protocol" in one.options}
+        if endpoints - secure or relayed or HTTPS_PORT in self._layout.stream_ports:
+            raise ConflictError(
+                f"{self.proxy.title} uses port 443 for something other than plain HTTPS, which a "
+                "site would disturb; nothing was changed",
+                hint="omit --backend, and write the site yourself",
+            )
+        has_ipv6 = any(one.startswith("[::]:") for one in self._list_http_endpoints())
+        return sorted(endpoints) or ["443", *(["[::]:443"] if has_ipv6 else [])]
+
+    def _list_http_endpoints(self) -> list[str]:
+        listens = self._layout.list_listens(HTTP_PORT)
+        other = {one.endpoint for one in listens if {"ssl", "proxy_protocol"} & set(one.options)}
+        return sorted({one.endpoint for one in listens} - other)
+
+    def _require_same_defaults(self, changed: nginx_syntax.Layout) -> None:
+        for port in (HTTPS_PORT, HTTP_PORT):
+            for listen in self._layout.list_listens(port):
+                before = self._layout.find_default(listen.endpoint)
+                if before is None or Path(before.file).name.startswith(PREFIX):
+                    continue
+                if changed.find_default(listen.endpoint) != before:
+                    raise ConflictError(
+                        f"nginx would read the new site before {before.file}, and give it the "
+                        "clients that use an address or another name; nothing was changed",
+                        hint=f"add default_server to the line listen {listen.endpoint} of the "
+                        "first site in that file, and repeat this command",
+                    )
+
+    def _resolve(self, backend: str) -> tuple[str, list[str]]:
+        """Return the backend, and the DNS servers for its name. Those do not know /etc/hosts."""
+        host, port = split_host_and_port(backend)
+        if is_ip_address(host):
+            return backend, []
+        entries = (line.lower().split() for line in self.proxy.read("/etc/hosts").splitlines())
+        known = [entry[0] for entry in entries if host in entry[1:]]
+        if usable := sorted(filter(_is_plain_address, known), key=lambda one: ":" in one):
+            return join_host_port(usable[0], port), []
+        servers = re.findall(r"(?m)^nameserver\s+(\S+)", self.proxy.read("/etc/resolv.conf"))
+        resolvers = [join_host_port(one, DNS_PORT) for one in servers if _is_plain_address(one)]
+        if not resolvers or host.endswith(".local"):
+            raise ConflictError(
+                f"{self.proxy.title} has no DNS server that knows {host}; nothing was changed",
+                hint=f"give its address instead: --backend ADDRESS:{port}",
+            )
+        return backend, resolvers
+
+
+def _is_plain_address(text: str) -> bool:
+    return is_ip_address(text) and "%" not in text
+
+
+def _choose_example(server_name: str) -> str:
+    """Return a name that an argument of `server_name` stands for, or ""."""
+    name = server_name.lower().replace("*", "certmesh-check").removeprefix(".")
+    return name if is_dns_name(name) else ""

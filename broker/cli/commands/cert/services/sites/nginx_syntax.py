@@ -1,0 +1,142 @@
+"""Read the output of `nginx -T`: its includes, and the servers in the order that nginx has them."""
+
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from pathlib import PurePosixPath
+from typing import NamedTuple
+
+DEPTH_MAX = 16
+_FILE = re.compile(r"^# configuration file (/.*):\n", re.MULTILINE)
+_TOKEN = re.compile(
+    r"""#[^\n]*|"(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])*'|[;{}]|(?:\$\{\w+\}|\\.|[^\s;{\\])+""", re.DOTALL
+)
+
+
+class Statement(NamedTuple):
+    """A directive, or the start or end of a block. An include that was followed has no `text`."""
+
+    file: str
+    words: tuple[str, ...]
+    end: str
+    text: str
+
+
+class Listen(NamedTuple):
+    """`endpoint` is the directive's first argument, in one spelling for each socket."""
+
+    endpoint: str
+    port: int
+    options: tuple[str, ...] = ()
+
+
+@dataclass
+class Server:
+    file: str
+    names: list[str] = field(default_factory=list)
+    listens: list[Listen] = field(default_factory=list)
+
+
+class Layout(NamedTuple):
+    """The `http` block's servers and own includes, and the whole configuration as one file."""
+
+    servers: list[Server]
+    includes: list[str]
+    stream_ports: set[int]
+    flattened: str
+
+    def list_listens(self, port: int) -> list[Listen]:
+        return [one for server in self.servers for one in server.listens if one.port == port]
+
+    def find_default(self, endpoint: str) -> Server | None:
+        """Return the server that gets an endpoint's requests for addresses and unknown names."""
+        found = [(s, one) for s in self.servers for one in s.listens if one.endpoint == endpoint]
+        explicit = (s for s, one in found if {"default_server", "default"} & set(one.options))
+        return next(explicit, found[0][0] if found else None)
+
+
+def split_dump(dump: str) -> dict[str, str]:
+    """Return the text of each file by its path, the main file first."""
+    parts = _FILE.split(dump)[1:]
+    return dict(zip(parts[::2], parts[1::2], strict=True))
+
+
+def matches(pattern: str, path: str) -> bool:
+    return PurePosixPath(path).match(pattern)
+
+
+def parse(files: Mapping[str, str]) -> Layout:
+    main = next(iter(files))
+    statements = list(_expand(files, main, DEPTH_MAX))
+    servers: list[Server] = []
+    includes = []
+    stream_ports = set()
+    blocks: list[str] = []
+    for file, words, end, _ in statements:
+        name, *arguments = words or ("",)
+        if end == "{":
+            blocks.append(name)
+            if blocks == ["http", "server"]:
+                servers.append(Server(file))
+        elif end == "}":
+            del blocks[-1:]
+        elif blocks == ["http"] and name == "include":
+            includes.append(_make_absolute(main, arguments[0]))
+        elif blocks == ["http", "server"] and name == "server_name":
+            servers[-1].names += arguments
+        elif blocks == ["http", "server"] and name == "listen":
+            servers[-1].listens.append(_parse_listen(*arguments))
+        elif blocks == ["stream", "server"] and name == "listen":
+            stream_ports.add(_parse_listen(*arguments).port)
+    for server in servers:
+        server.listens = server.listens or [Listen("80", 80)]
+    return Layout(servers, includes, stream_ports, "".join(one.text for one in statements))
+
+
+def covers(server_name: str, name: str) -> bool:
+    """Return whether an argument of `server_name` takes the requests for a name."""
+    if server_name.startswith("~"):
+        pattern = re.sub(r"\(\?<(?=\w)", "(?P<", server_name[1:])
+        try:
+            return bool(re.search(pattern, name, re.IGNORECASE))
+        except re.error:
+            return False  # the comparison of the answers remains
+    pattern = re.escape(server_name.lower()).replace(r"\*", ".+")
+    return bool(re.fullmatch(re.sub(r"^\\\.", r"(.+\\.)?", pattern), name))
+
+
+def _parse_listen(endpoint: str, *options: str) -> Listen:
+    """A Unix socket and UDP get the port 0, because a site never shares them."""
+    if endpoint.startswith("unix:") or {"quic", "udp"} & set(options):
+        return Listen("", 0)
+    if not re.search(r"(^|:)[0-9]+$", endpoint):
+        endpoint += ":80"
+    endpoint = endpoint.removeprefix("0.0.0.0:").removeprefix("*:")
+    return Listen(endpoint, int(endpoint.rpartition(":")[2]), options)
+
+
+def _expand(files: Mapping[str, str], path: str, depth: int) -> Iterator[Statement]:
+    for statement in _split(path, files[path]):
+        included = []
+        if depth and statement.end == ";" and statement.words[:1] == ("include",):
+            pattern = _make_absolute(next(iter(files)), statement.words[-1])
+            included = sorted(file for file in files if matches(pattern, file))
+        yield statement._replace(text="") if included else statement
+        for file in included:
+            yield from _expand(files, file, depth - 1)
+
+
+def _split(path: str, text: str) -> Iterator[Statement]:
+    words: list[str] = []
+    start = 0
+    for token in _TOKEN.finditer(text):
+        if token[0] in {";", "{", "}"}:
+            yield Statement(path, tuple(words), token[0], f"{text[start : token.end()]}\n")
+            words = []
+            start = token.end()
+        elif not token[0].startswith("#"):
+            words.append(token[0].strip("\"'"))
+
+
+def _make_absolute(main: str, pattern: str) -> str:
+    return str(PurePosixPath(main).parent / pattern)

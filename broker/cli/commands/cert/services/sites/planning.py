@@ -1,0 +1,149 @@
+"""Decide what a site's file would be, and refuse what could do harm. Nothing is changed here."""
+
+import difflib
+import os
+import re
+import shlex
+from pathlib import Path
+from typing import NamedTuple
+
+import click
+from msgspec.structs import replace
+
+from broker.cli.commands.cert.services.sites import process, transaction
+from broker.cli.commands.cert.services.sites.configuration import Configuration
+from broker.cli.commands.cert.services.sites.process import Proxy, ProxyError
+from broker.cli.commands.cert.services.sites.templates import HTTP_PORT, HTTPS_PORT, Site
+from broker.cli.context import SETTINGS_FILE, CLIContext
+from broker.cli.service import site_records
+from broker.cli.service.site_records import SiteRecord, Trial
+from broker.common.deploy import add_command
+from broker.common.deploy.service import ServiceDescription
+from broker.common.errors import ConflictError
+from broker.common.settings.advertised_addresses import split_host_and_port
+from broker.common.settings.validation import is_loopback
+
+_PLAIN_PATH = re.compile(r"/[A-Za-z0-9/._@+-]+")
+
+
+class Plan(NamedTuple):
+    """`old` has no text if there is no site yet."""
+
+    current: Configuration
+    old: SiteRecord
+    new: SiteRecord
+    trial: Trial
+
+    @property
+    def is_needed(self) -> bool:
+        is_missing = self.old.read_file() is None or bool(self.trial.caddyfile)
+        return is_missing or self.trial.text != self.old.text
+
+
+def inspect(config: ServiceDescription) -> Configuration:
+    """Return the configuration of the proxy that a service reloads."""
+    if not config.container and (config.server not in process.KINDS or "@" in config.unit):
+        raise click.UsageError(
+            f"a site needs {config.label} to reload nginx or Caddy; to set that up, use certmesh "
+            f"cert add {config.label} --backend {config.backend}"
+        )
+    if (proxy := process.find(config.server, config.container, config.engine)) is None:
+        raise process.build_stopped_error(config.server, config.container)
+    try:
+        return transaction.load(proxy)
+    except ProxyError as error:
+        raise ConflictError(
+            f"the configuration of {proxy.title} does not load, so nothing was changed: "
+            f"{error.detail}",
+            hint="correct that, and repeat this command",
+        ) from None
+
+
+def build(
+    ctx: CLIContext,
+    current: Configuration,
+    config: ServiceDescription,
+    names: tuple[str, ...],
+    admitted: tuple[str, ...],
+) -> Plan:
+    proxy = current.proxy
+    old = site_records.read(config.label)
+    file = current.choose_file(config.label)
+    if old and old.is_written:
+        _require_same_site(ctx, old, proxy, file)
+        file = Path(old.file)
+    new = SiteRecord(
+        label=config.label,
+        home=str(ctx.home),
+        command=shlex.join(add_command.list_words(config.entered, names)),
+        proxy=proxy.kind,
+        file=str(file),
+        place=config.place,
+        names=names,
+        backend=config.backend,
+        networks=config.networks,
+        container=config.container,
+        engine=config.engine,
+    )
+    if old is None or not old.is_written:
+        old = new
+        if old.is_edited():
+            raise ConflictError(
+                f"{file} exists, but is not a recorded site; nothing was changed",
+                hint="move it away and reload the proxy, or choose another name for the service",
+            )
+    _require_no_loop(proxy, config.backend)
+    place = _translate_place(proxy, config.place)
+    shown = names or (f"{config.label}.invalid",)  # until the certificate has told the names
+    site = Site(config.label, shown, config.backend, admitted, place, proxy.find_public_port())
+    own_names = old.names if file.exists() else ()
+    plan = Plan(current, old, new, current.plan(site, file, own_names))
+    if plan.is_needed:
+        _require_unedited(ctx, old)
+    if not old.trial:
+        current.require_safe_reload()
+    return plan._replace(new=replace(new, text=old.text))
+
+
+def _require_same_site(ctx: CLIContext, old: SiteRecord, proxy: Proxy, file: Path) -> None:
+    if old.home != str(ctx.home) and os.path.lexists(Path(old.home, SETTINGS_FILE)):
+        raise ConflictError(
+            f"the site {old.file} belongs to the node in {old.home}",
+            hint="choose another name for the service",
+        )
+    is_in_other_container = bool(old.container or proxy.container) and old.file != str(file)
+    if old.proxy != proxy.kind or is_in_other_container:
+        raise ConflictError(
+            f"{old.label} has the site {old.file} in another proxy; nothing was changed",
+            hint="first run: sudo " + ctx.format_command(f"cert edit {old.label} --unset backend"),
+        )
+
+
+def _require_no_loop(proxy: Proxy, backend: str) -> None:
+    host, port = split_host_and_port(backend)
+    is_own_port = port in {HTTP_PORT, HTTPS_PORT} and not proxy.is_port_taken(port)
+    if is_own_port and is_loopback(host):
+        raise click.UsageError(f"{backend} is {proxy.title} itself; give the application's port")
+
+
+def _translate_place(proxy: Proxy, place: str) -> str:
+    seen = proxy.translate(place) if place else ""
+    if not _PLAIN_PATH.fullmatch(seen):
+        raise click.UsageError(
+            f"a site cannot read its certificate from {place!r}; --to needs a directory that "
+            f"{proxy.title} sees, with only letters, digits and . _ @ + - in its path"
+        )
+    return seen
+
+
+def _require_unedited(ctx: CLIContext, old: SiteRecord) -> None:
+    if not old.is_edited():
+        return
+    written, edited = (text.splitlines() for text in (old.text, old.read_file() or ""))
+    for line in difflib.unified_diff(written, edited, "as written", old.file, n=1, lineterm=""):
+        ctx.screen.print_note(line.expandtabs(4))
+    raise ConflictError(
+        f"{old.file} has been edited, and this would overwrite it; nothing was changed",
+        hint="move your lines to the place that its second line names, delete the file, reload the "
+        "proxy, and repeat this command",
+    )

@@ -1,0 +1,225 @@
+"""Carry out a `cert add` or `cert edit` with a site: first the certificate, then the site.
+
+A site whose certificate is missing stops the whole proxy, and a port that is probed before it has
+the site counts as a fault. A new service therefore starts with only its files, and gets its reload
+and its probe once the site has passed its checks.
+"""
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import click
+from msgspec.structs import replace
+
+from broker.cli.api import service_grants
+from broker.cli.commands.cert.services import deployment
+from broker.cli.commands.cert.services.certs import ServiceFiles
+from broker.cli.commands.cert.services.changes import ServiceChange, SiteResult
+from broker.cli.commands.cert.services.sites import (
+    messages,
+    options,
+    planning,
+    templates,
+    transaction,
+)
+from broker.cli.context import CLIContext
+from broker.cli.node.privileges import run_as_root_if_started_as_root
+from broker.cli.service import site_records
+from broker.cli.terminal import interrupts
+from broker.common.deploy.service import ServiceDescription
+from broker.common.errors import ConflictError, MeshError, NotPrimaryError, StorageError
+from broker.wire.hostname import is_dns_name
+
+
+@contextmanager
+def locked(ctx: CLIContext) -> Iterator[None]:
+    """Run the block as root, alone, and after undoing what a killed command has left."""
+    try:
+        with run_as_root_if_started_as_root(), site_records.lock():
+            for record in transaction.undo_interrupted():
+                ctx.screen.print_note(f"undid an interrupted change to {record.file}")
+            yield
+    except OSError as error:
+        raise StorageError(
+            f"cannot change the proxy's files: {error}",
+            hint="correct that, and repeat this command",
+        ) from None
+
+
+def apply(
+    ctx: CLIContext,
+    service: ServiceFiles,
+    config: ServiceDescription,
+    change: ServiceChange,
+    *,
+    dry_run: bool,
+) -> int:
+    """Make the change, print the result, and return the exit status."""
+    names, remark = _choose_names(ctx, service, config, change)
+    admitted = options.list_admitted(ctx, service.host, config.networks)
+    with run_as_root_if_started_as_root() if dry_run else locked(ctx):
+        current = planning.inspect(config)
+        if lines := messages.list_missing_setup(current):
+            return messages.print_setup(ctx, current.proxy, config.label, lines, dry_run=dry_run)
+        plan = planning.build(ctx, current, config, names, admitted)
+    if dry_run:
+        return messages.print_dry_run(ctx, plan, remark)
+    if plan.is_needed:
+        messages.confirm(ctx, plan, remark)
+
+    leaf = service.read_leaf()
+    if not config.source:
+        missing = (name for name in names if leaf is None or name not in leaf.names)
+        change = change._replace(names=tuple(dict.fromkeys((*change.names, *missing))))
+    change = change._replace(owns_place=bool(plan.old.text) and plan.old.place == config.place)
+    is_new = service.read_config() is None
+    with interrupts.raise_once(), _pausing_probes(service, names):
+        _obtain_certificate(ctx, service, config, change, plan)
+        try:
+            site = _write_site(ctx, config, names or _read_names(service), admitted)
+        except (MeshError, KeyboardInterrupt):
+            if is_new:
+                _take_back(ctx, service)
+            raise
+    site = site._replace(is_first=is_new or not plan.old.text)
+    return deployment.apply(ctx, service, config, change._replace(site=site))
+
+
+def _choose_names(
+    ctx: CLIContext, service: ServiceFiles, config: ServiceDescription, change: ServiceChange
+) -> tuple[tuple[str, ...], str]:
+    """Return the site's names, and a sentence for the question if they come from the CA.
+
+    There are no names if only the certificate will tell which have been granted.
+    """
+    if config.source:
+        options.require_plain_names(config.source.names)
+        return config.source.names, ""
+    options.require_plain_names(change.names)
+    record = site_records.read_own(ctx.home, config.label)
+    is_repeated = not change.names and service.read_config() is not None
+    kept = record.names if record and (record.text or is_repeated) else ()
+    names = (*kept, *change.names)
+    remark = ""
+    if not names:
+        if (granted := _find_granted(ctx, service)) is None:
+            return (), f" The site gets the names that were granted to {config.label}."
+        remark = f" The site's names are {', '.join(granted)}." if granted else ""
+        names = granted or (options.choose_name(ctx, config.label),)
+    if not (names := tuple(dict.fromkeys(one for one in names if one not in change.removed))):
+        raise click.UsageError(f"the site of {config.label} needs a name; add another one")
+    return names, remark
+
+
+def _find_granted(ctx: CLIContext, service: ServiceFiles) -> tuple[str, ...] | None:
+    """Return the service's DNS names, or None if it has a grant that this host cannot read."""
+    if leaf := service.read_leaf():
+        return tuple(filter(is_dns_name, leaf.names))
+    api = ctx.create_api_client()
+    try:
+        grant = service_grants.find(api, service.label, service.host)
+    except NotPrimaryError:
+        return None if service_grants.exists(api, service.label) else ()
+    return tuple(filter(is_dns_name, grant.names if grant else ()))
+
+
+def _read_names(service: ServiceFiles) -> tuple[str, ...]:
+    leaf = service.read_leaf()
+    if names := tuple(filter(is_dns_name, leaf.names if leaf else ())):
+        return names
+    raise ConflictError(
+        f"{service.label} was granted no DNS name, which a site needs", hint="add --name NAME"
+    )
+
+
+@contextmanager
+def _pausing_probes(service: ServiceFiles, names: tuple[str, ...]) -> Iterator[None]:
+    """Keep the node from reporting a name that the certificate has gained ahead of the site."""
+    before = service.read_config()
+    leaf = service.read_leaf()
+    if before is None or leaf is None or set(names) <= set(leaf.names):
+        yield
+        return
+    try:
+        service.save(replace(before, probes=()), service.read_request())
+        yield
+    finally:
+        if after := service.read_config():
+            service.save(replace(after, probes=before.probes), service.read_request())
+
+
+def _obtain_certificate(
+    ctx: CLIContext,
+    service: ServiceFiles,
+    config: ServiceDescription,
+    change: ServiceChange,
+    plan: planning.Plan,
+) -> None:
+    """Put a certificate with all the site's names in its directory, unless one is there."""
+    previous = service.read_config()
+    leaf = service.read_leaf()
+    with run_as_root_if_started_as_root():
+        has_files = os.path.lexists(f"{config.place}/key.pem")
+    is_same_place = previous and (previous.place, previous.user) == (config.place, config.user)
+    if is_same_place and has_files and leaf and set(plan.new.names) <= set(leaf.names):
+        return
+    with locked(ctx):
+        if not plan.old.is_written:
+            site_records.save(plan.new)
+        if plan.current.proxy.container:  # no service owns what they all share
+            site_records.create_directory(plan.current.proxy.shared_directory / "certs")
+    try:
+        interim = _describe_interim(config, previous if leaf else None)
+        change = change._replace(removed=(), container=None, is_interim=True)
+        deployment.apply(ctx, service, interim, change)
+    except MeshError as error:
+        status = service.read_status()
+        if status.awaits_approval:
+            steps = (status.remedy, "after the approval, repeat this command to write the site")
+            error.hint = "; ".join(filter(None, steps))
+        elif service.read_config() is None:
+            _take_back(ctx, service)
+        raise
+
+
+def _describe_interim(
+    config: ServiceDescription, previous: ServiceDescription | None
+) -> ServiceDescription:
+    before = previous or ServiceDescription(config.label)
+    interim = replace(config, backend=before.backend, networks=before.networks)
+    interim = replace(interim, probes=before.probes, require_crl_test=before.require_crl_test)
+    if before.has_reload:
+        return interim
+    return replace(interim.with_units((), restart=False), root_command=(), container="", engine="")
+
+
+def _write_site(
+    ctx: CLIContext, config: ServiceDescription, names: tuple[str, ...], admitted: tuple[str, ...]
+) -> SiteResult:
+    """Plan again, because an approval may have taken long, and another command may have run."""
+    with locked(ctx):
+        plan = planning.build(ctx, planning.inspect(config), config, names, admitted)
+        proxy = plan.current.proxy
+        if is_changed := plan.is_needed:
+            transaction.run(plan.current, plan.old, plan.new, plan.trial)
+        elif plan.new != plan.old:
+            site_records.save(plan.new)
+        port = templates.format_port(proxy.find_public_port())
+        return SiteResult(
+            urls=tuple(f"https://{name}{port}" for name in names),
+            proxy=proxy.title,
+            backend=config.backend,
+            file=plan.new.file,
+            is_changed=is_changed,
+            remarks=messages.list_remarks(proxy, plan.new),
+        )
+
+
+def _take_back(ctx: CLIContext, service: ServiceFiles) -> None:
+    """Remove a new service that got no site. Its grant stays, so a retry needs no approval."""
+    record = site_records.read_own(ctx.home, service.label)
+    if record is None or not record.is_written:
+        service.delete(ctx, keep_files=False)
+        with run_as_root_if_started_as_root():
+            site_records.delete(service.label)

@@ -1,0 +1,210 @@
+"""The text of a site. The caller has validated every value, so none needs quoting.
+
+A site states its revision at `STATUS_PATH`, which shows that the proxy has loaded this very text:
+nginx reports success for a reload that then fails.
+"""
+
+import hashlib
+import re
+from collections.abc import Sequence
+from string import Template
+from typing import NamedTuple
+
+STATUS_PATH = "/.certmesh-site"
+STATUS_HEADER = "Certmesh-Site"
+STRAY = "other-name"
+"""The header's value where nginx has given a site a request for a name that is not its own."""
+HTTP_PORT = 80
+HTTPS_PORT = 443
+_REVISION = "@revision@"
+_HEADER = """\
+# The site of the service $label. Do not edit it, but run: certmesh cert edit $label
+# Put your own lines in $extras, and reload the proxy.
+"""
+_REFUSAL = (
+    "This site admits only its own networks, and your address %s is not in them. "
+    "Its administrator can change that with: certmesh cert edit $label --network NETWORK"
+)
+_NGINX = """\
+server {
+$listen
+    server_name $names;
+    ssl_certificate $place/fullchain.pem;
+    ssl_certificate_key $place/key.pem;
+    ssl_protocols TLSv1.2 TLSv1.3;
+    include $extras;
+    satisfy all;
+$access
+    error_page 403 @certmesh_refused;
+    client_max_body_size 0;
+    set $$certmesh_connection close;
+    set $$certmesh_upgrade "";
+    if ($$http_upgrade ~* ^websocket$$) {
+        set $$certmesh_connection upgrade;
+        set $$certmesh_upgrade websocket;
+    }
+    location / {
+$guard
+$upstream
+        proxy_http_version 1.1;
+        proxy_cache off;
+        proxy_intercept_errors off;
+        proxy_request_buffering off;
+        proxy_read_timeout 1h;
+        proxy_set_header Connection $$certmesh_connection;
+        proxy_set_header Upgrade $$certmesh_upgrade;
+        proxy_set_header Host $$http_host;
+        proxy_set_header X-Real-IP $$remote_addr;
+        proxy_set_header X-Forwarded-For $$remote_addr;
+        proxy_set_header X-Forwarded-Host $$http_host;
+        proxy_set_header X-Forwarded-Proto https;
+        proxy_set_header Forwarded "";
+        proxy_set_header Remote-User "";
+        proxy_set_header Remote_User "";
+    }
+    location = $status_path {
+        add_header $header $revision always;
+        return 204;
+    }
+    location @certmesh_refused {
+        types {}
+        default_type text/plain;
+        return 403 "$refusal\\n";
+    }
+}
+"""
+# The first site on a port also gets the requests for addresses and unknown names.
+_NGINX_GUARD = """\
+        if ($$host !~ "^($name_pattern)$$") {
+            add_header $header $stray always;
+            return 421;
+        }"""
+_NGINX_REDIRECT = """\
+server {
+$listen_http
+    server_name $names;
+    location / {
+$guard
+        return 307 https://$$host$port$$request_uri;
+    }
+}
+"""
+# Only `route` keeps its order, so that no line of the user's comes before the refusal.
+_CADDY = """\
+$https_addresses {
+$bind
+	tls $place/fullchain.pem $place/key.pem
+	route {
+		header $status_path $header $revision
+		respond $status_path 204
+$access
+		handle {
+			import $extras
+			reverse_proxy $backend {
+				header_up X-Real-IP {remote_host}
+				header_up -Forwarded
+				header_up -Remote-User
+				header_up -Remote_User
+			}
+		}
+	}
+}
+"""
+_CADDY_ACCESS = """\
+		@certmesh_refused not remote_ip $networks
+		respond @certmesh_refused "$refusal" 403"""
+_CADDY_REDIRECT = """\
+$http_addresses {
+$bind_http
+	redir https://{host}$port{uri} 307
+}
+"""
+
+
+class Site(NamedTuple):
+    """What a site does, with its paths as the proxy sees them.
+
+    Attributes:
+        networks: The networks that it admits, or none to admit everyone.
+        public_port: The port that clients use, which a container may publish under another number.
+    """
+
+    label: str
+    names: tuple[str, ...]
+    backend: str
+    networks: tuple[str, ...]
+    place: str
+    public_port: int = HTTPS_PORT
+
+
+def render_nginx(
+    site: Site, extras: str, https: Sequence[str], http: Sequence[str], resolvers: Sequence[str]
+) -> str:
+    """Return a site that listens at these endpoints.
+
+    With `resolvers`, nginx looks the backend up for each request. Otherwise it would refuse its
+    whole configuration whenever that name does not resolve.
+    """
+    upstream = [f"proxy_pass http://{site.backend};"]
+    if resolvers:
+        upstream = [
+            f"resolver {' '.join(resolvers)} valid=5s;",
+            f"set $certmesh_backend {site.backend};",
+            "proxy_pass http://$certmesh_backend;",
+        ]
+    access = [*(f"allow {one};" for one in site.networks), "deny all;"] if site.networks else []
+    return _fill_in(
+        _NGINX.replace("$refusal", _REFUSAL % "$$remote_addr") + (_NGINX_REDIRECT if http else ""),
+        site,
+        extras=extras,
+        listen="\n".join(f"    listen {one} ssl;" for one in https),
+        listen_http="\n".join(f"    listen {one};" for one in http),
+        access="\n".join(f"    {line}" for line in access or ["allow all;"]),
+        upstream="\n".join(f"        {line}" for line in upstream),
+        guard=Template(_NGINX_GUARD).substitute(
+            name_pattern="|".join(name.replace(".", "[.]") for name in site.names),
+            header=STATUS_HEADER,
+            stray=STRAY,
+        ),
+    )
+
+
+def render_caddy(site: Site, extras: str, https: Sequence[str], http: Sequence[str] | None) -> str:
+    """Return a site that binds these addresses, or all. Without `http`, it has no redirect."""
+    access = _CADDY_ACCESS.replace("$refusal", _REFUSAL % "{remote_host}") if site.networks else ""
+    return _fill_in(
+        _CADDY.replace("$access", access) + ("" if http is None else _CADDY_REDIRECT),
+        site,
+        extras=extras,
+        https_addresses=", ".join(f"https://{name}" for name in site.names),
+        http_addresses=", ".join(f"http://{name}" for name in site.names),
+        bind=f"\tbind {' '.join(https)}" if https else "",
+        bind_http=f"\tbind {' '.join(http)}" if http else "",
+        networks=" ".join(site.networks),
+    )
+
+
+def _fill_in(template: str, site: Site, **values: str) -> str:
+    text = Template(_HEADER + template).substitute(
+        values,
+        label=site.label,
+        names=" ".join(site.names),
+        backend=site.backend,
+        place=site.place,
+        port=format_port(site.public_port),
+        status_path=STATUS_PATH,
+        header=STATUS_HEADER,
+        revision=_REVISION,
+    )
+    text = re.sub(r"\n+", "\n", text)
+    return text.replace(_REVISION, hashlib.sha256(text.encode()).hexdigest()[:16])
+
+
+def read_revision(text: str) -> str:
+    """Return the revision that a rendered site states, or "" for no site."""
+    match = re.search(rf"{STATUS_HEADER} ([0-9a-f]{{16}})\b", text)
+    return match[1] if match else ""
+
+
+def format_port(port: int) -> str:
+    return "" if port == HTTPS_PORT else f":{port}"

@@ -1,0 +1,202 @@
+"""Change a site's file, and put everything back unless all other sites answer as before.
+
+The caller is root, and holds the lock. A `Trial` is on disk for as long as the proxy's files may
+differ from the record, so that the next command can undo a change that was killed.
+"""
+
+import os
+import re
+import select
+import ssl
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from broker.cli.commands.cert.services.sites import answers, process, templates
+from broker.cli.commands.cert.services.sites.caddy import Caddy
+from broker.cli.commands.cert.services.sites.configuration import Configuration, Route
+from broker.cli.commands.cert.services.sites.nginx import Nginx
+from broker.cli.commands.cert.services.sites.process import Proxy, ProxyError
+from broker.cli.service import site_records
+from broker.cli.service.site_records import SiteRecord, Trial
+from broker.cli.terminal import interrupts
+from broker.common.errors import ConflictError, MeshError
+from broker.common.runtime.unsafe_dirs import read_file_in_untrusted_directory
+
+ATTEMPTS = 10
+PAUSE_MS = 500
+"""nginx's old workers go on accepting connections for a moment after a reload."""
+_PEM = re.compile(r"-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE-----", re.DOTALL)
+
+
+def load(proxy: Proxy) -> Configuration:
+    return Nginx(proxy) if proxy.kind == "nginx" else Caddy(proxy)
+
+
+def run(current: Configuration, old: SiteRecord, new: SiteRecord, trial: Trial) -> None:
+    """Replace the site `old` with `new`, or remove it if the trial has no text.
+
+    Raises:
+        ConflictError: The change was refused or undone.
+    """
+    proxy = current.proxy
+    try:
+        current.rehearse(Path(new.file), trial)
+    except ProxyError as error:
+        raise ConflictError(
+            f"{proxy.title} would not load the site, so it was not written: {error.detail}",
+            hint="correct that in the proxy's configuration, and repeat this command",
+        ) from None
+    baseline = answers.record(proxy, current.list_routes(), {*old.names, *new.names})
+    # A file that the user has deleted does not come back with a rollback.
+    started = replace(old, text=old.read_file() or "", trial=replace(trial, command=new.command))
+    with interrupts.raise_once() as ignore_signals:
+        try:
+            site_records.save(started)
+            _write(new.file, trial.text)
+            _append_import(trial)
+            load(proxy)
+            proxy.reload()
+            _require_loaded(proxy, new if trial.text else old, trial)
+            _require_same(proxy, baseline, may_close=not trial.text)
+            ignore_signals()
+            site_records.save(replace(new, text=trial.text, trial=None))
+        except BaseException as error:
+            ignore_signals()
+            outcome = _roll_back(proxy, started, baseline)
+            if isinstance(error, MeshError | OSError) or outcome:
+                raise _build_error(proxy, error, outcome) from None
+            raise
+
+
+def undo_interrupted() -> list[SiteRecord]:
+    """Undo the changes of commands that were killed, and return their records."""
+    records = [record for record in site_records.list_all() if record.trial]
+    for record in records:
+        _restore_files(record)
+        if proxy := process.find(record.proxy, record.container, record.engine):
+            with suppress(ProxyError):  # the caller finds and reports an invalid configuration
+                proxy.reload()
+                _pause()
+        site_records.save(replace(record, trial=None))
+    return records
+
+
+def _write(file: str, text: str) -> None:
+    if text:
+        site_records.write_public_file(Path(file), text.encode())
+    else:
+        site_records.delete_file(Path(file))
+
+
+def _append_import(trial: Trial) -> None:
+    """Write in place, which keeps the file's owner, mode and links."""
+    if trial.caddyfile:
+        with Path(trial.caddyfile).open("ab", buffering=0) as file:
+            file.write(trial.import_line.encode())
+            os.fsync(file.fileno())
+
+
+def _restore_files(record: SiteRecord) -> None:
+    """Take back what a trial wrote, except where the user has written since."""
+    trial = record.trial
+    assert trial is not None
+    if record.is_edited():
+        return
+    _write(record.file, record.text)
+    if trial.caddyfile:
+        with suppress(FileNotFoundError), Path(trial.caddyfile).open("r+b") as file:
+            file.truncate(len(file.read().removesuffix(trial.import_line.encode())))
+            os.fsync(file.fileno())
+        with suppress(OSError):
+            Path(record.file).parent.rmdir()
+
+
+def _roll_back(proxy: Proxy, started: SiteRecord, baseline: answers.Baseline) -> str:
+    """Return what is still not as it was, or ""."""
+    try:
+        _restore_files(started)
+        proxy.reload()
+        site_records.save(replace(started, trial=None))
+        _pause()
+        _require_same(proxy, baseline, may_close=False)
+    except (MeshError, OSError) as error:
+        return str(error)
+    return ""
+
+
+def _build_error(proxy: Proxy, error: BaseException, outcome: str) -> ConflictError:
+    cause = str(error) or "the command was interrupted"
+    if not outcome:
+        hint = error.hint if isinstance(error, MeshError) else ""
+        return ConflictError(
+            f"the change to {proxy.title} was undone, because {cause}",
+            hint=hint or "see the proxy's log, correct the cause, and repeat this command",
+        )
+    also = "it made no difference" if outcome == cause else outcome
+    return ConflictError(
+        f"{cause}; after an attempt to put the files back, {also}",
+        hint=f"the reload may have applied an earlier edit to {proxy.kind}'s configuration; check "
+        "that site, and repeat this command",
+    )
+
+
+def _require_loaded(proxy: Proxy, site: SiteRecord, trial: Trial) -> None:
+    """Wait until every name and address is served from the new text, or not from the old."""
+    routes = [Route(name, templates.HTTPS_PORT, is_tls=True) for name in site.names]
+    revision = templates.read_revision(trial.text or site.text)
+    certificate = _describe_copy(site.place) if trial.text else ""
+
+    def is_loaded(answer: answers.Answer) -> bool:
+        if not trial.text:
+            return answer.revision != revision
+        # A line of the user's, such as one that requires a client certificate, may hide it.
+        return answer.certificate == certificate and answer.revision in {revision, ""}
+
+    def find_fault() -> str:
+        questions = answers.list_questions(proxy, routes, templates.STATUS_PATH)
+        # A wildcard listener need not have every address, as where IPv6 is turned off.
+        found = [pair for pair in answers.ask_all(proxy, questions).items() if pair[1].is_open]
+        if trial.text and not found:
+            return "nothing answers on port 443"
+        return next((f"{q} gives {answer}" for q, answer in found if not is_loaded(answer)), "")
+
+    if fault := _retry(find_fault):
+        raise ProxyError(f"the reload had no effect on the site: {fault}")
+    _pause()
+
+
+def _require_same(proxy: Proxy, baseline: answers.Baseline, *, may_close: bool) -> None:
+    """Ask again where an answer differs, because a site may vary by itself."""
+    remaining = dict(baseline)
+
+    def find_fault() -> str:
+        differences = answers.list_differences(proxy, remaining, may_close=may_close)
+        for question in remaining.keys() - differences.keys():
+            del remaining[question]
+        for question, now in differences.items():
+            return f"{question} changed from {baseline[question].answer} to {now}"
+        return ""
+
+    if fault := _retry(find_fault):
+        raise ProxyError(fault)
+
+
+def _retry(find_fault: Callable[[], str]) -> str:
+    for _ in range(ATTEMPTS - 1):
+        if not find_fault():
+            return ""
+        _pause()
+    return find_fault()
+
+
+def _pause() -> None:
+    select.poll().poll(PAUSE_MS)
+
+
+def _describe_copy(place: str) -> str:
+    pem = read_file_in_untrusted_directory(Path(place), "fullchain.pem").decode(errors="replace")
+    leaf = _PEM.search(pem)
+    return answers.describe_certificate(ssl.PEM_cert_to_DER_cert(leaf[0]) if leaf else b"")

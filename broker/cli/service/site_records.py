@@ -1,0 +1,157 @@
+"""Root's records of the sites that `cert add --backend` has written.
+
+The node can write a service's description, so only a record says which file root may replace or
+delete. Records outlive the mesh and the package, as the sites do. Any user may read them.
+"""
+
+import os
+from contextlib import AbstractContextManager, suppress
+from pathlib import Path
+
+import msgspec
+
+from broker.common.errors import ConflictError, MalformedMessageError
+from broker.common.runtime import locks
+from broker.common.runtime.files import fsync_directory, write_atomic
+from broker.wire.hostname import is_dns_name
+from broker.wire.json_files import decode_json
+
+DIRECTORY = Path("/etc/certmesh-sites")
+LOCK_FILE = Path("/run/certmesh-sites.lock")
+FILE_MODE = 0o644
+DIRECTORY_MODE = 0o755
+
+
+class Trial(msgspec.Struct, frozen=True):
+    """A change that has been started, and has neither passed its checks nor been undone.
+
+    Attributes:
+        text: The new text of the site's file, or "" if the file is being removed.
+        caddyfile: The file to which `import_line` is being appended, if any.
+        command: The arguments of `certmesh` that repeat the change.
+    """
+
+    text: str
+    caddyfile: str = ""
+    import_line: str = ""
+    command: str = ""
+
+
+class SiteRecord(msgspec.Struct, frozen=True):
+    """One service's site.
+
+    Attributes:
+        home: The directory of the node that has the service.
+        command: The arguments of `certmesh` that set the site up.
+        proxy: `nginx` or `caddy`.
+        place: The directory of the certificate that the site reads.
+        text: What the file had when it last passed the checks, or "" if it never has.
+    """
+
+    label: str
+    home: str
+    command: str
+    proxy: str
+    file: str
+    place: str
+    names: tuple[str, ...]
+    backend: str
+    networks: tuple[str, ...] = ()
+    container: str = ""
+    engine: str = ""
+    text: str = ""
+    trial: Trial | None = None
+
+    @property
+    def is_written(self) -> bool:
+        return bool(self.text or self.trial)
+
+    @property
+    def is_live(self) -> bool:
+        """Whether the site's file exists, so that its certificate has to."""
+        return self.is_written and os.path.lexists(self.file)
+
+    def read_file(self) -> str | None:
+        """Return what the site's file has now, or None if there is no file."""
+        try:
+            return Path(self.file).read_text(encoding="utf-8", errors="replace")
+        except FileNotFoundError:
+            return None
+
+    def is_edited(self) -> bool:
+        """Return whether the file has anything that certmesh did not write."""
+        own = {self.text, self.trial.text if self.trial else ""} - {""}
+        return self.read_file() not in {None, *own}
+
+
+def read(label: str) -> SiteRecord | None:
+    """Return a site's record, whichever node of this host has it.
+
+    Raises:
+        ConflictError: The record is damaged.
+    """
+    file = DIRECTORY / f"{label}.json"
+    try:
+        return decode_json(file.read_bytes(), SiteRecord) if is_dns_name(label) else None
+    except FileNotFoundError:
+        return None
+    except (OSError, MalformedMessageError) as error:
+        raise ConflictError(
+            f"cannot read {file}: {error}",
+            hint=f"delete it and the proxy's site for {label}, and repeat this command",
+        ) from None
+
+
+def read_own(home: Path, label: str) -> SiteRecord | None:
+    record = read(label)
+    return record if record and record.home == str(home) else None
+
+
+def list_all() -> list[SiteRecord]:
+    """Return the records that can be read."""
+    found = []
+    for file in sorted(DIRECTORY.glob("*.json")):
+        with suppress(ConflictError):
+            found.append(read(file.stem))
+    return [record for record in found if record]
+
+
+def list_live(home: Path) -> list[SiteRecord]:
+    return [record for record in list_all() if record.home == str(home) and record.is_live]
+
+
+def save(record: SiteRecord) -> None:
+    write_public_file(DIRECTORY / f"{record.label}.json", msgspec.json.encode(record))
+
+
+def delete(label: str) -> None:
+    delete_file(DIRECTORY / f"{label}.json")
+    with suppress(OSError):
+        DIRECTORY.rmdir()
+
+
+def lock(*, blocking: bool = True) -> AbstractContextManager[bool]:
+    """Exclude other changes to this host's sites. A trial found under it was interrupted."""
+    return locks.lock_file(LOCK_FILE, blocking=blocking)
+
+
+def create_directory(path: Path) -> None:
+    """Create what is missing of a path, for root to write and everyone to read."""
+    for one in (*reversed(path.parents), path):
+        if not one.is_dir():
+            one.mkdir(DIRECTORY_MODE, exist_ok=True)
+            os.chown(one, -1, 0)  # the command runs with the node's group
+            one.chmod(DIRECTORY_MODE)
+            fsync_directory(one.parent)
+
+
+def write_public_file(path: Path, content: bytes) -> None:
+    create_directory(path.parent)
+    write_atomic(path, content, FILE_MODE)
+    os.chown(path, -1, 0)
+
+
+def delete_file(path: Path) -> None:
+    with suppress(FileNotFoundError):
+        path.unlink()
+        fsync_directory(path.parent)

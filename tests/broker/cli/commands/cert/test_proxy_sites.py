@@ -1,0 +1,252 @@
+"""The decisions behind `cert add --backend`. Real proxies are in tests/system/packaging."""
+
+import json
+from ipaddress import ip_network
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from msgspec.structs import replace
+
+from broker.cli.commands.cert.services.sites import (
+    answers,
+    nginx_syntax,
+    options,
+    process,
+    templates,
+    transaction,
+)
+from broker.cli.commands.cert.services.sites.caddy import Caddy
+from broker.cli.commands.cert.services.sites.configuration import Route
+from broker.cli.commands.cert.services.sites.nginx import Nginx
+from broker.cli.service import site_records
+from broker.cli.service.site_records import SiteRecord, Trial
+from broker.common.deploy import add_command, units
+from broker.common.deploy.service import ServiceDescription
+from broker.common.errors import ConflictError, NotFoundError
+from broker.common.runtime.exit_codes import Exit
+from broker.common.settings.sections import DEFAULT_NETWORKS
+
+SITE = templates.Site("wiki", ("wiki.local",), "127.0.0.1:3000", ("10.0.0.0/8",), "/etc/ssl/wiki")
+FILE = Path("/etc/nginx/conf.d/zz-certmesh-wiki.conf")
+MAIN = "events {}\nhttp {\n include conf.d/*.conf; # }\n include sites-enabled/*;\n}\n"
+
+
+def make_proxy(kind, output, files=None, taken=()):
+    """Return a proxy on the host whose program prints `output`."""
+    return SimpleNamespace(
+        kind=kind,
+        title=kind,
+        container=None,
+        program=SimpleNamespace(pid="self"),
+        reload_command=[kind, "reload", "--force", "--config", "/etc/caddy/Caddyfile"],
+        run=lambda *_: output,
+        read=lambda path: (files or {}).get(str(path), ""),
+        translate=str,
+        is_port_taken=lambda port: port in taken,
+    )
+
+
+def load_nginx(site, path="conf.d/old.conf", **more):
+    files = {"nginx.conf": MAIN, path: site}
+    dump = "".join(f"# configuration file /etc/nginx/{k}:\n{v}\n" for k, v in files.items())
+    return Nginx(make_proxy("nginx", dump, **more))
+
+
+def load_caddy(host, **more):
+    nested = {"handler": "subroute", "routes": [{"match": [{"host": [host]}]}]}
+    server = {"listen": [":443"], "routes": [{"handle": [nested]}]}
+    adapted = json.dumps({"apps": {"http": {"servers": {"srv0": server}}}})
+    return Caddy(make_proxy("caddy", adapted, **more))
+
+
+@pytest.mark.parametrize(
+    ("given", "stored"),
+    [
+        ("3000", "127.0.0.1:3000"),
+        ("localhost:80", "127.0.0.1:80"),
+        ("My_App:3000", "my_app:3000"),
+        ("[0::1]:3000", "[::1]:3000"),
+    ],
+)
+def test_backend_is_stored_as_host_and_port(given, stored):
+    assert options.parse_backend(None, None, given) == stored
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        *(
+            ("--backend", value)
+            for value in (
+                *("", "0", "65536", "app", "http://app:80", "app:80/path", "a b:80", "app:80\n"),
+                *("app;return:80", "$host:80", "1.2.3:80", "[1::2::3]:80", "a..b:80"),
+            )
+        ),
+        *(
+            ("--backend", "3000", "--network", value)
+            for value in ("lan", "10.0.0.1/8", "fe80::%x;/64")
+        ),
+        ("--backend", "3000", "--network", "any", "--network", "10.0.0.0/8"),
+        ("--backend", "3000", "--for", "apache"),
+        ("--backend", "3000", "--restart", "nginx"),
+        ("--backend", "3000", "--", "true"),
+        ("--network", "10.0.0.0/8"),
+        ("--dry-run",),
+    ],
+)
+@pytest.mark.usefixtures("real_broker")
+def test_bad_options_are_a_usage_error(certmesh, arguments):
+    assert certmesh("cert", "add", "wiki", *arguments).status == Exit.USAGE
+
+
+@pytest.mark.usefixtures("real_broker")
+def test_default_name_follows_the_host_domain(certmesh, monkeypatch):
+    names = []
+
+    def choose(ctx, entered, _preset):
+        names.append(options.choose_name(ctx, entered.label))
+        raise ConflictError("enough")
+
+    monkeypatch.setattr("broker.cli.commands.cert.services.sites.defaults.fill_in", choose)
+    certmesh("cert", "add", "wiki", "--backend", "3000")
+    assert certmesh("ca", "policy", "set", "host_domain=home.arpa", "--yes").status == Exit.OK
+    certmesh("cert", "add", "wiki", "--backend", "3000")
+    assert names == ["wiki.local", "wiki.home.arpa"]
+
+
+@pytest.mark.parametrize(
+    ("permitted", "admitted"),
+    [
+        ([], list(DEFAULT_NETWORKS)),
+        (["0.0.0.0/0"], [*DEFAULT_NETWORKS[:4], "8.8.8.0/24"]),
+        (["::/0"], ["fc00::/7"]),
+        (["192.168.1.0/24", "8.8.0.0/16", "9.9.9.0/24"], ["192.168.1.0/24", "8.8.8.0/24"]),
+    ],
+)
+def test_networks_of_the_mesh_never_admit_the_internet(monkeypatch, permitted, admitted):
+    monkeypatch.setattr(
+        options.addresses, "list_directly_connected_networks", lambda: ["8.8.8.0/24"]
+    )
+    assert options.limit_to_nearby(list(map(ip_network, permitted))) == admitted
+
+
+def test_host_without_a_proxy_is_told_to_install_nginx(monkeypatch):
+    monkeypatch.setattr(process, "is_systemd_running", lambda: True)
+    monkeypatch.setattr(units, "show", lambda *_: [units.Unit(load_state="not-found")] * 2)
+    with pytest.raises(NotFoundError) as caught:
+        process.choose_on_host()
+    assert "nginx" in caught.value.hint
+
+
+def test_nginx_site_copies_the_endpoints_in_use():
+    old = "server { listen 10.0.0.3:443 ssl http2; listen [::]:443 quic; listen *:80; }"
+    text = load_nginx(old).plan(SITE, FILE, ()).text
+    layout = nginx_syntax.parse({"/nginx.conf": f"http {{ {text} }}"})
+    endpoints = [[one.endpoint for one in server.listens] for server in layout.servers]
+    assert endpoints == [["10.0.0.3:443"], ["80"]]
+
+
+def test_nginx_site_opens_no_port_80():
+    assert "listen 80" not in load_nginx("server { listen 8080; }").plan(SITE, FILE, ()).text
+
+
+@pytest.mark.parametrize(
+    "name", ["WIKI.local", "*.local", ".local", "wiki.*", r'"~^(?<a>\w+)\.lo"']
+)
+def test_nginx_name_in_use_is_refused(name):
+    with pytest.raises(ConflictError):
+        load_nginx(f"server {{ server_name x {name}; }}").plan(SITE, FILE, ())
+
+
+def test_nginx_site_never_becomes_the_default_in_place_of_the_users():
+    with pytest.raises(ConflictError):
+        load_nginx("server { listen 443 ssl; }", "sites-enabled/old").plan(SITE, FILE, ())
+    explicit = load_nginx("server { listen 443 ssl default_server; }", "sites-enabled/old")
+    assert explicit.plan(SITE, FILE, ()).text
+
+
+@pytest.mark.parametrize("listen", ["443", "443 ssl proxy_protocol"])
+def test_nginx_port_with_another_protocol_is_refused(listen):
+    with pytest.raises(ConflictError):
+        load_nginx(f"server {{ listen {listen}; }}").plan(SITE, FILE, ())
+
+
+def test_nginx_port_of_a_stream_is_refused():
+    with pytest.raises(ConflictError):
+        load_nginx("events {} stream { server { listen 443; } }", "nginx.conf").plan(SITE, FILE, ())
+
+
+def test_nginx_never_resolves_a_backend_while_it_loads():
+    files = {"/etc/hosts": "::1 nas\n10.0.0.4 a nas", "/etc/resolv.conf": "nameserver fd00::1"}
+    nginx = load_nginx("", files=files)
+    assert "http://10.0.0.4:80;" in nginx.plan(SITE._replace(backend="nas:80"), FILE, ()).text
+    text = nginx.plan(SITE._replace(backend="app:80"), FILE, ()).text
+    assert "resolver [fd00::1]:53" in text
+    assert "http://app" not in text
+
+
+@pytest.mark.parametrize("host", ["wiki.local", "*.local"])
+def test_caddy_name_in_use_is_refused(host):
+    with pytest.raises(ConflictError):
+        load_caddy(host).plan(SITE, FILE, ())
+
+
+def test_caddy_name_is_not_its_own_while_the_site_is_not_imported():
+    with pytest.raises(ConflictError):
+        load_caddy("wiki.local").plan(SITE, FILE, SITE.names)
+
+
+def test_caddy_needs_port_80_only_for_its_redirects():
+    with pytest.raises(ConflictError):
+        load_caddy("old.lan", taken={80}).plan(SITE, FILE, ())
+    files = {"/etc/caddy/Caddyfile": "{\n auto_https disable_redirects\n}"}
+    assert "http://" not in load_caddy("old.lan", taken={80}, files=files).plan(SITE, FILE, ()).text
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "after", "differs"),
+    [
+        (("old", 401), ("old", 401), ("old", 401), False),
+        (("old", 401), ("old", 401), ("old", 200), True),
+        (("old", 401), ("old", 401), ("wiki", 401), True),
+        (("", 0), ("", 0), ("wiki", 421), True),
+        (("old", 200), ("old", 404), ("old", 302), False),
+        (("old", 200), ("old", 404), ("wiki", 200), True),
+        (("old", 502), ("old", 502), ("old", 200), False),
+    ],
+)
+def test_only_a_stable_answer_has_to_recur(monkeypatch, first, second, after, differs):
+    question = answers.Question("127.0.0.1", Route("old.lan", 443, is_tls=True))
+    replies = iter((first, second, after))
+    monkeypatch.setattr(answers, "list_questions", lambda *_: [question])
+    monkeypatch.setattr(
+        answers, "ask_all", lambda *_: {question: answers.Answer(True, *next(replies))}
+    )
+    baseline = answers.record(None, [question.route], ())
+    assert bool(answers.list_differences(None, baseline, may_close=False)) == differs
+
+
+@pytest.mark.parametrize(("found", "left"), [("new", "old"), ("old", "old"), ("mine", "mine")])
+def test_interrupted_change_is_undone_unless_the_user_has_edited_it(
+    monkeypatch, tmp_path, found, left
+):
+    monkeypatch.setattr(site_records, "DIRECTORY", tmp_path / "records")
+    monkeypatch.setattr(site_records.os, "chown", lambda *_: None)
+    monkeypatch.setattr(transaction.process, "find", lambda *_: None)
+    file = tmp_path / "wiki.conf"
+    file.write_text(found)
+    record = SiteRecord("wiki", "/home", "", "nginx", str(file), "/tls", (), "app:80", text="old")
+    site_records.save(replace(record, trial=Trial("new")))
+    transaction.undo_interrupted()
+    assert (file.read_text(), site_records.read("wiki")) == (left, record)
+
+
+def test_replaced_machine_needs_no_reload_command_for_a_container():
+    config = ServiceDescription(
+        "wiki", container="proxy", engine="/bin/docker", root_command=("nginx", "-s", "reload")
+    )
+    config = replace(config, backend="app:80", networks=("any",))
+    assert (config.setup.backend, config.setup.has_command) == ("app:80", False)
+    line = " ".join(add_command.list_words(config.entered))
+    assert line == "cert add wiki --backend app:80 --network any --container docker:proxy"

@@ -1,0 +1,124 @@
+"""`cert add --container proxy --backend app:80` on a packaged primary with Docker Compose."""
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+import yaml  # comes with schemathesis
+
+from broker.common.runtime.exit_codes import Exit
+from tests.support.packaging.debian_package import install_certmesh, needs_debian_host
+from tests.support.polling import eventually
+from tests.support.services.third_party_programs import find_program_or_skip_test
+from tests.system.packaging import debian_host, engines, proxy_host
+from tests.system.packaging.application_site import ApplicationSite
+from tests.system.packaging.deployment_site import ROOT_PEM, WAIT_S
+from tests.system.packaging.proxy_host import CADDY_OPTIONS, ProxyHost
+
+pytestmark = [*needs_debian_host, pytest.mark.long]
+
+CADDY_IMAGE = """
+cd /srv/image
+cp --parents -L $(ldd bin/caddy | grep -o '/[^ ]*') . || true
+tar -c . | docker import -c 'ENV PATH=/bin HOME=/tmp' - caddy
+"""
+PROXIES = {
+    "caddy": (
+        {"image": "caddy", "command": "caddy run --config /etc/caddy/Caddyfile"},
+        "Caddyfile",
+        CADDY_OPTIONS + "http://old.lan {\n\trespond 401\n}\nINCLUDE\n",
+    ),
+    "nginx": (
+        {"command": "nginx -g 'daemon off;'"},
+        "nginx.conf",
+        (
+            "pid /tmp/pid; error_log stderr; events {}\n"
+            "http { access_log off; server { listen 80; server_name old.lan; return 401; }\n"
+            "INCLUDE\n}\n"
+        ),
+    ),
+}
+APPLICATIONS = {
+    "caddy": ("wiki", "photos", "notes", "music", "books"),
+    "nginx": ("shop", "blog"),
+}
+
+
+@pytest.fixture(scope="module")
+def host(tmp_path_factory) -> Iterator[ProxyHost]:
+    caddy = Path(find_program_or_skip_test("caddy-current"))
+    with debian_host.boot_host(tmp_path_factory.mktemp("site")) as machine:
+        site = ApplicationSite(machine)
+        engines.install_compose_plugin(site)
+        engines.install(site, "docker")
+        site.copy_in(caddy, "/srv/image/bin/caddy")
+        site.shell(CADDY_IMAGE)
+        install_certmesh(machine)
+        site.shell("certmesh init home --listen 127.0.0.2 </dev/null; certmesh up --timeout 3m")
+        site.shell(f"certmesh ca export >{ROOT_PEM}")
+        with proxy_host.connect(site, tmp_path_factory.mktemp("laptop")) as connected:
+            yield connected
+
+
+def start_project(host, proxy, include="", volumes=()):
+    service, file, text = PROXIES[proxy]
+    mounts = [f"./proxy:/etc/{proxy}", *volumes]
+    services = {"proxy": service | {"ports": ["80:80", "443:443"], "volumes": mounts}}
+    for name in APPLICATIONS[proxy]:
+        start = f"sh -c 'echo {name} >/tmp/index.html; exec httpd -f -p 3000 -h /tmp'"
+        services[name] = {"command": start}
+    common = {"image": "web", "stop_grace_period": "1s"}
+    project = {"services": {name: common | one for name, one in services.items()}}
+    host.run(f"mkdir -p /srv/{proxy}/proxy")
+    host.site.write(f"/srv/{proxy}/proxy/{file}", text.replace("INCLUDE", include))
+    host.site.write(f"/srv/{proxy}/compose.yaml", json.dumps(project))
+    compose(host, proxy, "up -d")
+    eventually(lambda: host.visit("http://old.lan")[0] == 401)
+
+
+def compose(host, proxy, arguments):
+    host.run(f"cd /srv/{proxy}; docker compose {arguments} </dev/null")
+
+
+def list_served(host, names):
+    return [name for name in names if host.visit(f"https://{name}.local") == (200, name)]
+
+
+@pytest.mark.parametrize("proxy", PROXIES)
+def test_each_application_takes_one_command_after_one_mount_and_include(host, proxy):
+    first, *others = APPLICATIONS[proxy]
+    add = "certmesh cert add {0} --container proxy --backend {0}:3000 --yes".format
+    start_project(host, proxy)
+    try:
+        lines = host.run(add(first), Exit.ATTENTION).stdout.splitlines()
+        assert not host.has(f"/etc/certmesh-sites/{first}.json")
+        start_project(host, proxy, lines[-1], yaml.safe_load("\n".join(lines[:-1]))["volumes"])
+
+        for name in (first, *others):
+            assert f"https://{name}.local is served" in host.run(add(name)).stdout
+        assert list_served(host, (first, *others)) == [first, *others]
+        assert host.visit(f"http://{first}.local", "-L") == (200, first)
+        assert not host.ask(add(first))["changed"]
+        assert not host.ask(host.ask(f"certmesh cert show {first}")["add_command"])["changed"]
+        assert host.ask(f"certmesh cert renew {first}")["renewed"]
+
+        # The name of a stopped application does not resolve.
+        compose(host, proxy, f"stop {first}")
+        compose(host, proxy, "restart proxy")
+        eventually(lambda: list_served(host, others) == others)
+        host.run(f"certmesh cert edit {first} --backend {others[0]}:3000 --yes")
+        assert host.visit(f"https://{first}.local") == (200, others[0])
+
+        done = host.run(f"certmesh cert remove {first} --yes")
+        assert "deleted its files" in done.stdout
+        assert list_served(host, others) == others
+        compose(host, proxy, "up -d --force-recreate proxy")
+        eventually(lambda: list_served(host, others) == others)
+        assert host.visit("http://old.lan")[0] == 401
+        eventually(lambda: not host.site.ask("certmesh", "status")["problems"], WAIT_S)
+    finally:
+        compose(host, proxy, "down")
+    for name in others:
+        host.run(f"certmesh cert remove {name} --yes")
+    assert not host.run("find /etc/certmesh-sites -type f").stdout
