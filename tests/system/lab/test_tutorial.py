@@ -53,7 +53,7 @@ chmod +x /usr/local/bin/*
 """Gives the host a private /var/lib/certmesh, a working directory, and a stand-in for sudo."""
 WITHOUT_NGINX = """
 ```console
-birch$ sudo certmesh trust check --enable
+atlas$ sudo certmesh trust check --enable
 cedar$ sudo curl --fail --cacert /var/lib/certmesh/trust/ca.pem https://birch.local:7642/healthz
 ```
 """
@@ -123,7 +123,7 @@ def test_tutorial_commands_produce_documented_output(tutorial_runner: LabTutoria
     text = re.sub(r"## (Install|Serve a site) .*?(?=\n## )", "", TUTORIAL, flags=re.DOTALL)
     text = re.sub(r"## Require client .*?(?=\n## )", WITHOUT_NGINX, text, flags=re.DOTALL)
     for step in parse_documented_commands(text):
-        if "wiki.lan" not in step.line:
+        if "wiki.local" not in step.line:
             tutorial_runner.run_step(step)
     assert not [log for log in tutorial_runner.logs if "conflict" in log.read_text()]
 
@@ -131,5 +131,5 @@ def test_tutorial_commands_produce_documented_output(tutorial_runner: LabTutoria
 def test_tutorial_shows_output_for_every_nonsilent_command() -> None:
     steps = parse_documented_commands(TUTORIAL)
     silent = [step.line for step in steps if not step.expected_lines and not is_assignment(step)]
-    assert {line.split()[1] for line in silent} == {"apt", "poweroff", "rm", "systemctl"}
+    assert {line.split()[1] for line in silent} == {"apt", "poweroff", "systemctl"}
     assert len(extract_console_code_blocks(TUTORIAL)) > 1

@@ -23,7 +23,6 @@ from tests.support.documented_commands import DocumentedCommand, parse_documente
 from tests.support.lab.host import ROOT
 from tests.support.packaging.debian_package import build_package, needs_debian_host
 from tests.support.packaging.systemd_container import SystemdContainer
-from tests.support.polling import eventually
 from tests.support.services.third_party_programs import find_program_or_skip_test
 from tests.support.tutorial_runner import FIRST_PART, SECOND_PART, TutorialRunner
 from tests.system.packaging.debian_host import (
@@ -37,13 +36,9 @@ pytestmark = [pytest.mark.timeout(1500), *needs_debian_host, pytest.mark.long]
 CERTMESH_COMMANDS_MAX = 9
 """Until two sites are trusted in a browser."""
 ADDRESSES = {"atlas": f"{NETWORK}.1", "birch": f"{NETWORK}.2", "cedar": f"{NETWORK}.3"}
-SERVERS = {"atlas": ("caddy",), "birch": ("nginx",), "cedar": ()}
-HOSTS = f"""127.0.0.1 localhost
-{ADDRESSES["atlas"]} atlas photos.lan
-{ADDRESSES["birch"]} birch wiki.lan birch.local
-{ADDRESSES["cedar"]} cedar cedar.local
-"""
-SITES = {"https://wiki.lan/": "HTTPS works for wiki.lan", "https://photos.lan/": "the photos"}
+SERVERS = {"atlas": ("nginx",), "birch": ("caddy",), "cedar": ("avahi-daemon", "libnss-mdns")}
+HOSTS = "127.0.0.1 localhost\n" + "".join(f"{at} {name}\n" for name, at in ADDRESSES.items())
+SITES = {"https://wiki.local/": "hello", "https://photos.local/": "the photos"}
 USER_SETUP = """
 useradd --create-home ann && chown ann: /home/ann
 echo 'ann ALL=(ALL) NOPASSWD: ALL' >/etc/sudoers.d/ann
@@ -51,7 +46,14 @@ echo force-unsafe-io >/etc/dpkg/dpkg.cfg.d/test
 echo 'APT::Install-Recommends "false";' >/etc/apt/apt.conf.d/99-offline
 cat >/home/ann/certmesh_1.0.0.deb
 """
-PHOTOS_APPLICATION = 'http://:8080 {\n    respond "the photos"\n}\n'
+APPLICATION = "systemd-run python3 -m http.server --bind 127.0.0.1 --directory /srv/app {port}"
+VISIT = """
+export HOME=/srv/browser
+mkdir -p $HOME/.pki/nssdb
+curl -sSf -o $HOME/root.pem "$1/root.pem"
+certutil -d sql:$HOME/.pki/nssdb -A -n mesh -t C,, -i $HOME/root.pem
+chromium --headless --no-sandbox --disable-background-networking --dump-dom "$2"
+"""
 
 
 @dataclass
@@ -75,11 +77,6 @@ class DebianTutorialRunner(TutorialRunner):
     def power_off(self, machine: str) -> None:
         self.hosts[machine].power_off()
         self.powered_off.add(machine)
-
-    def paste(self, machine: str, lines: str) -> None:
-        """Run the shell lines that a command printed."""
-        done = self.execute(machine, lines)
-        assert done.returncode == 0, (lines, done.stderr)
 
     def append_to_file(self, machine: str, path: str, text: str) -> None:
         self.hosts[machine].check_output("tee", "--append", path, given=text.encode())
@@ -108,8 +105,7 @@ def runner(tmp_path: Path) -> Iterator[DebianTutorialRunner]:
             host.check_output("mv", "/etc/hostname.new", "/etc/hostname")
             install_debian_packages(host, "sudo", "polkitd", *SERVERS[name])
             host.check_output("sh", "-ec", USER_SETUP, given=build_package())
-        runner.append_to_file("atlas", "/etc/caddy/Caddyfile", PHOTOS_APPLICATION)
-        runner.append_to_file("birch", "/var/www/html/index.html", "not for the new site")
+        runner.append_to_file("atlas", "/var/www/html/index.html", "not for the new site")
         yield runner
 
 
@@ -118,9 +114,10 @@ def test_tutorial_works_as_written_and_a_new_browser_trusts_its_sites(
     runner: DebianTutorialRunner, tmp_path: Path
 ) -> None:
     url, fingerprint = play_first_day(runner, parse_documented_commands(FIRST_PART))
+    copy_resolved_names_to_laptop(runner, tmp_path / "hosts")
     check_new_browser_trusts_sites(runner, tmp_path, url, fingerprint)
-    renewed = runner.run_step(DocumentedCommand("birch", "sudo certmesh cert renew web", ()))
-    assert re.fullmatch(r"web renewed: .*, served\n", renewed)
+    renewed = runner.run_step(DocumentedCommand("birch", "sudo certmesh cert renew photos", ()))
+    assert re.fullmatch(r"photos renewed: .*, served\n", renewed)
     for step in parse_documented_commands(SECOND_PART):
         runner.run_step(step)
         if "poweroff" in step.line:
@@ -128,31 +125,30 @@ def test_tutorial_works_as_written_and_a_new_browser_trusts_its_sites(
 
 
 def test_readme_serves_a_site_from_each_of_two_machines_and_then_adds_a_standby(
-    runner: DebianTutorialRunner, tmp_path: Path
+    runner: DebianTutorialRunner,
 ) -> None:
-    """The first machine is birch, because Caddy has atlas's ports. Hosts entries replace Avahi."""
+    """Chromium runs on cedar, which has no certmesh and finds the sites only by mDNS."""
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
     text = (  # the other sections show a larger mesh
         readme[readme.index("## Serve your first") : readme.index("## Watch the mesh")]
         + readme[readme.index("## Add a standby") : readme.index("## Recover from a loss")]
     )
-    install_debian_packages(runner.hosts["cedar"], "nginx")
+    runner.hosts["birch"].check_output("systemctl", "disable", "--now", "caddy")
+    install_debian_packages(runner.hosts["birch"], "nginx")
+    for name, port in (("atlas", 3000), ("birch", 2283)):
+        page = f"mkdir /srv/app; echo application on {name} >/srv/app/index.html"
+        runner.hosts[name].check_output("sh", "-ec", f"{page}; {APPLICATION.format(port=port)}")
     transcript = ""
-    for step in parse_documented_commands(text.replace("birch", "cedar").replace("atlas", "birch")):
-        if step.line != "sudo apt install nginx avahi-daemon":
-            transcript += (output := runner.run_step(step))
-        if "--for nginx" in step.line:
-            runner.paste(step.machine, output[output.index("sudo sh") :])
-    assert not re.findall(r"(?i)profile|TOTP|one-time code", transcript)
-    visit = """
-    curl -sSf -o "$1" http://birch.local:7647/root.pem
-    curl -sSf --cacert "$1" "https://$2/"
-    """
-    for site in ("birch.local", "cedar.local"):
-        page = runner.run_on_laptop(visit, str(tmp_path / "root.pem"), site)
-        assert page == f"HTTPS works for {site}"
-    ready = ("cedar  standby  ready  0  1  now",)
-    runner.run_step(DocumentedCommand("birch", "sudo certmesh standby list", ready))
+    for step in parse_documented_commands(text):
+        if step.line != "sudo apt install nginx":
+            transcript += runner.run_step(step)
+    assert not re.findall(r"(?i)profile|TOTP|one-time code|warning", transcript)
+    trust_page = f"http://{ADDRESSES['atlas']}:7647"
+    for url, name in zip(SITES, ("atlas", "birch"), strict=True):
+        page = runner.hosts["cedar"].check_output("sh", "-ec", VISIT, "sh", trust_page, url)
+        assert f"application on {name}" in page
+    ready = ("birch  standby  ready  0  1  now",)
+    runner.run_step(DocumentedCommand("atlas", "sudo certmesh standby list", ready))
 
 
 def play_first_day(runner: DebianTutorialRunner, steps: list[DocumentedCommand]) -> tuple[str, str]:
@@ -160,24 +156,30 @@ def play_first_day(runner: DebianTutorialRunner, steps: list[DocumentedCommand])
     assert sum(step.line.startswith("sudo certmesh ") for step in steps) <= CERTMESH_COMMANDS_MAX
     remaining = iter(steps)
     for step in remaining:
-        if "--for nginx" in step.line:
+        if step.machine == "birch" and " cert add " in step.line:
             with ThreadPoolExecutor() as other_terminal:
                 approval = other_terminal.submit(runner.run_step, next(remaining))
-                output = runner.run_step(step)
+                runner.run_step(step)
                 approval.result()
-            runner.paste(step.machine, output[output.index("sudo sh") :])
-            continue
-        output = runner.run_step(step)
-        if "--for caddy" in step.line:
-            runner.paste(step.machine, output)
+        else:
+            output = runner.run_step(step)
     printed = dict(re.findall(r"^(trust page|SHA-256) +(.*)$", output, re.MULTILINE))
     return printed["trust page"], printed["SHA-256"]
+
+
+def copy_resolved_names_to_laptop(runner: DebianTutorialRunner, hosts_file: Path) -> None:
+    """The laptop has this machine's resolver, so it gets what nss-mdns finds on cedar."""
+    found = runner.hosts["cedar"].check_output("getent", "hosts", "wiki.local", "photos.local")
+    runner.run_on_laptop(
+        'cp /etc/hosts "$1"; echo "$2" >>"$1"; mount --bind "$1" /etc/hosts',
+        f"{hosts_file}.laptop",
+        found,
+    )
 
 
 def check_new_browser_trusts_sites(
     runner: DebianTutorialRunner, work: Path, url: str, fingerprint: str
 ) -> None:
-    eventually(lambda: runner.run_on_laptop("curl -sSkf https://photos.lan/"), within_s=120)
     script = 'python -m tests.system.lab.new_browser "$@"'
     seen = json.loads(runner.run_on_laptop(script, str(work / "home"), url, *SITES))
     root = ssl.PEM_cert_to_DER_cert(seen["download"])
