@@ -1,7 +1,6 @@
 """A mesh whose standby runs an earlier release, before and after its upgrade."""
 
 import json
-import shutil
 import subprocess
 import sys
 import tempfile
@@ -14,11 +13,10 @@ import pytest
 from broker.cli.node.readiness import accepts_tcp_connections
 from broker.common.runtime.exit_codes import Exit
 from broker.wire import codec
-from tests.support import sample_messages
 from tests.support.faults.runbook import ADDRESSES, RunbookRunner
 from tests.support.polling import eventually
 from tests.support.ports import reserve_ports
-from tests.system.faults.skew.patched_releases import export_release
+from tests.system.faults.skew.patched_releases import ROOT, export_release
 
 pytestmark = [pytest.mark.long, pytest.mark.faults, pytest.mark.mesh, pytest.mark.timeout(900)]
 RELEASE_WITHOUT_REPORTS, LAST_RELEASE = "5d16d45", "4bd7888"
@@ -31,13 +29,17 @@ CHANGES = (
     ("backup", "schedule", "--keep", "3"),
 )
 PRINT_REQUESTS = """
-from broker.handlers import HANDLERS  # where those releases have it
+try:
+    from broker.server.handlers import HANDLERS
+except ImportError:
+    from broker.handlers import HANDLERS  # before 0.6.0
 from broker.wire import codec, messages
 from sample_messages import make_sample_message
 for kind, declared in HANDLERS.items():
     if declared.is_forwardable:
         call = messages.RequestEnvelope(bytes(16), 5000, make_sample_message(kind))
-        print(codec.encode(call)[1].hex())
+        encode = getattr(codec, "encode_forwarded", lambda call: codec.encode(call)[1])
+        print(encode(call).hex())
 """
 
 
@@ -70,11 +72,12 @@ def list_gaps(runner: RunbookRunner) -> dict[str, str]:
 
 
 @pytest.mark.journey
-@pytest.mark.parametrize("commit", [RELEASE_WITHOUT_REPORTS, "fec897e", LAST_RELEASE])
+@pytest.mark.parametrize("commit", [RELEASE_WITHOUT_REPORTS, "fec897e", LAST_RELEASE, "3490177"])
 def test_forwarded_requests_keep_their_released_encoding(tmp_path, commit) -> None:
     """List a new field of such a request in `codec._ADDED_FIELDS`."""
     release = export_release(commit, tmp_path / "release")
-    shutil.copy(sample_messages.__file__, release)
+    show = ("git", "-C", str(ROOT), "show", f"{commit}:tests/support/sample_messages.py")
+    (release / "sample_messages.py").write_bytes(subprocess.check_output(show))
     lines = subprocess.check_output((sys.executable, "-c", PRINT_REQUESTS), cwd=release, text=True)
     assert lines
     for envelope in map(bytes.fromhex, lines.split()):
