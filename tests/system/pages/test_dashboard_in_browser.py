@@ -121,8 +121,10 @@ def page(
     error_recording_page: ErrorRecordingBrowserPage, dashboard_server: RunningDashboard
 ) -> Iterator[Page]:
     """The overview page of a fresh sample mesh. Fails the test on any browser error."""
+    origin = error_recording_page.page.evaluate("location.origin")
+    error_recording_page.page.goto("about:blank")  # the last test's page would go on refreshing
     dashboard_server.serve_sample_mesh(SampleMesh())
-    navigate_to_path(error_recording_page.page, "/")
+    error_recording_page.page.goto(f"{origin}/")
     yield error_recording_page.page
     assert error_recording_page.problems == []
 
