@@ -103,7 +103,7 @@ from broker.common.errors import StorageError
 from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.postgres.backend import PostgresBackend
 from broker.server.ledger.postgres.dsn import PostgresTarget
-from broker.wire import facts
+from broker.wire.journal import facts
 from tests.support.ledger.fact_builders import NOW
 
 address, node, host = sys.argv[1:]
