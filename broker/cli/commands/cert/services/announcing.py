@@ -5,7 +5,6 @@ has a name therefore keeps it, also while it reboots.
 """
 
 import contextlib
-import ssl
 from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING
 
@@ -77,7 +76,9 @@ def _may_share(
 def _serves_mesh_certificate(
     ctx: CLIContext, config: ServiceDescription, name: str, address: Address
 ) -> bool:
-    from cryptography import x509  # noqa: PLC0415 (slow import)
+    import ssl  # noqa: PLC0415 (slow import)
+
+    from cryptography import x509  # noqa: PLC0415
 
     from broker.common.certfiles import chain_check, x509_fields  # noqa: PLC0415
     from broker.common.host.tls_probe import fetch_certificate_chain  # noqa: PLC0415
