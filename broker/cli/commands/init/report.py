@@ -77,20 +77,18 @@ class NewMesh(msgspec.Struct, frozen=True):
             yield ctx.format_command("up"), ""
         if not self.profile.unattended:  # hosts cannot join while the CA is locked
             yield ctx.format_command("ca unlock"), "required after each start"
-        if not self.shows_profile:
-            add = "cert add wiki --backend 3000"
-            if not created.host_domain and "*.local" not in created.permitted_names:
-                domain = choose_example_domain("", created.permitted_names, created.domain)
-                add += f" --name wiki.{domain}"
-            yield ctx.format_command(add), "needs nginx or Caddy"
+        add = "cert add wiki --backend 3000"
+        if not created.host_domain and "*.local" not in created.permitted_names:
+            domain = choose_example_domain("", created.permitted_names, created.domain)
+            add += f" --name wiki.{domain}"
+        yield ctx.format_command(add), "needs nginx or Caddy"
         yield ctx.format_command("invite create HOST"), ""
         yield ctx.format_command("status"), ""
         if self.sign is not None:
             command, signed_file = self.sign
             yield command, "on the machine with the root key"
             yield ctx.format_command(f"ca install {signed_file}"), ""
-        if not self.shows_profile:
-            yield ctx.format_command("trust page --enable"), "offers the root to your devices"
+        yield ctx.format_command("trust page --enable"), "offers the root to your devices"
 
     def _iter_ca_rows(self, ctx: CLIContext) -> Rows:
         yield "CA", f"sha256 {group_digits(self.created.pin)}"
