@@ -6,9 +6,9 @@ from ipaddress import ip_address, ip_network
 from typing import TYPE_CHECKING
 
 from broker.cli.node import supervisord_conf
-from broker.common.deploy.service import ServiceDescription
+from broker.common.deploy.service import ServiceDescription, read_status
 from broker.common.display.name_resolution import NameResolution
-from broker.common.host import addresses, container, resolver
+from broker.common.host import addresses, container, resolver, service_files
 from broker.common.mdns.messages import Address
 from broker.common.runtime.paths import Paths
 from broker.common.settings.probe_target import parse_tls_probe_target
@@ -53,6 +53,11 @@ def find_obstacle(paths: Paths) -> str:
     if supervisord_conf.lacks_program(paths, Service.ANNOUNCER):
         return f"{paths.supervisord} lacks the announcer"
     return ""
+
+
+def is_ended(paths: Paths, config: ServiceDescription) -> bool:
+    """Return whether a service has given up its names, which no `cert edit` brings back."""
+    return read_status(paths.certificates / service_files.SERVICES_DIR, config.label).is_ended
 
 
 def is_on_this_host(config: ServiceDescription, unresolved: Collection[str] = ()) -> bool:
@@ -107,6 +112,8 @@ def judge(
         elif not is_here:
             hint = "the service runs on another machine, so have that one announce it"
             yield NameResolution(name, "unresolved", "nothing answers for it", hint=hint)
+        elif is_ended(paths, config):
+            yield NameResolution(name, "unresolved", "the service's certificate is revoked")
         elif paths.timer.exists():
             detail = f"this host does not announce it, because {find_obstacle(paths)}"
             yield NameResolution(name, "unresolved", detail, hint=NEEDS_DNS)

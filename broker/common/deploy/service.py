@@ -252,6 +252,8 @@ class SavedService(NamedTuple):
         fields = msgspec.to_builtins(self.config) | msgspec.to_builtins(self.request)
         if not self.config.backend:
             del fields["backend"], fields["networks"]
+        if not self.config.announced:
+            del fields["announced"]
         if self.config.source:
             return msgspec.json.encode([[fields]] if self.config.source.roots else [fields])
         del fields["source"], fields["takes_source"]
@@ -276,6 +278,7 @@ class ServiceStatus(msgspec.Struct, frozen=True):
         source_fault_at: From when the current refusal of the source's files is reported, or 0.
         backend_down_since: When the backend stopped answering, or 0.
         announced: Those of the description's `announced` that the live certificate has.
+        is_ended: The certificate is revoked and the CA issues no other, so nothing is announced.
     """
 
     report: DeploymentReport
@@ -292,6 +295,7 @@ class ServiceStatus(msgspec.Struct, frozen=True):
     source_fault_at: Count = 0
     backend_down_since: Count = 0
     announced: tuple[Text, ...] = ()
+    is_ended: bool = False
 
     @property
     def remedy(self) -> str:

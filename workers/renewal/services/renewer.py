@@ -371,6 +371,7 @@ class ServiceRenewer:
             self._supplier.source_fault_at,
             backend_down_since=self._backend.down_since,
             announced=self._list_announced(),
+            is_ended=self._is_ended(),
         )
         before = self._status
         report = status.report
@@ -389,11 +390,13 @@ class ServiceRenewer:
     def _list_announced(self) -> tuple[str, ...]:
         """Return the names to announce. A service that the CA has ended gives them up."""
         live = self._deployer.store.load_live_certificate() if self._config.announced else None
-        if live is None or live.is_client:
-            return ()
-        if self._renewal.error and is_serial_revoked(self._crl_file, int(live.serial, 16)):
+        if live is None or live.is_client or self._is_ended():
             return ()
         return tuple(name for name in self._config.announced if name in live.sans)
+
+    def _is_ended(self) -> bool:
+        live = self._deployer.store.load_live_certificate() if self._renewal.error else None
+        return live is not None and is_serial_revoked(self._crl_file, int(live.serial, 16))
 
     def _iter_faults(self, record: DeploymentHealth | None) -> Iterator[reports.Fault]:
         """Yield what is wrong. The first fault decides the state of the service."""

@@ -42,7 +42,7 @@ FILE_OF_0_5_0 = {
     "changed_at": 1_800_000_000,
     "require_crl_test": ["443"],
 }
-ONE_TIME_PARAMETERS = {"preset", "names", "removed", "reset_crl_test", "share"}
+ONE_TIME_PARAMETERS = {"preset", "names", "removed", "reset_crl_test", "share", "dry_run"}
 FULL = SavedService.decode(json.dumps(FILE_OF_0_5_0).encode())
 
 

@@ -116,7 +116,7 @@ def confirm(ctx: CLIContext, service: ServiceFiles) -> list[NameResolution]:
         return []
     names = list(filter(is_announceable, leaf.names))
     obstacle = local_names.find_obstacle(ctx.paths) if names else ""
-    awaited = set(config.announced) & set(names)
+    awaited = set() if local_names.is_ended(ctx.paths, config) else {*config.announced} & {*names}
     until_ms = boottime_ms() + ctx.get_timeout_ms_or_default(START_TIMEOUT_MS)
     answers = local_names.ask(ctx.settings, names)
     while answers is not None and not obstacle and boottime_ms() < until_ms:

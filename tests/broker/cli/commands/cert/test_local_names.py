@@ -116,6 +116,16 @@ def test_holder_keeps_its_name_unless_it_is_a_service_of_the_mesh(
     assert member.announced == announced
 
 
+def test_revoked_service_is_not_told_to_announce_its_name(certmesh, member):
+    certmesh(*ADD)
+    member.refuses = True
+    member.publish_crl(int(member.report.serial, 16))
+    assert member.announced == ()
+    (found,) = certmesh("cert", "show", "wiki", "--json").body["resolution"]
+    assert (found["state"], found["hint"]) == ("unresolved", "")
+    assert certmesh(*DOCTOR).body["findings"] == []
+
+
 def test_name_of_an_appliance_is_never_announced(certmesh, member, monkeypatch):
     build = setup.build_deployer  # the node must not connect to these addresses
     monkeypatch.setattr(
