@@ -48,7 +48,8 @@ class ServiceView(Reply, frozen=True, tag="service-view"):
     """One service. `sites` is null if its host does not report them.
 
     `obstacle` says why its host cannot be asked to renew it, or is empty. `alerts` are the newest
-    ones in this node's outbox, and are null if it has no target.
+    ones in this node's outbox, and are null if it has no target. `networks` are those that a
+    site of `--backend` admits, or empty for the default. They are null without such a site.
     """
 
     deployment: Deployment
@@ -57,6 +58,7 @@ class ServiceView(Reply, frozen=True, tag="service-view"):
     alerts: tuple[ServiceAlert, ...] | None = None
     renewal: RequestedRenewal | None = None
     obstacle: ids.Text = ""
+    networks: tuple[ids.Text, ...] | None = None
 
 
 class RequestServiceRenewal(Request, frozen=True, tag="request-service-renewal"):

@@ -223,6 +223,7 @@ class SampleMesh:
     rows: list[AuditLogEntry] = field(default_factory=sample_audit_log)
     invites: list[InviteView] = field(default_factory=list)
     guest_view: GuestView = PRINTER_VIEW
+    site_networks: tuple[str, ...] | None = None
     services: tuple[Deployment, ...] = SERVICES
     ssh: tuple[SSHCertificateEntry, ...] = field(default_factory=views.make_ssh_certificates)
     alerts: NotificationsView = field(default_factory=views.make_alerts)
@@ -334,6 +335,8 @@ class SampleMesh:
         line = ReplacementStep("host", f"certmesh cert add {entry.name} --to {entry.place}")
         site = SiteProtection("mail.home.internal:25", "verified", "refuses revoked clients")
         alert = ServiceAlert(UnixSeconds(NOW - DAY_S), "its reload failed", is_fault=True)
+        if self.site_networks is not None:
+            return ServiceView(entry, line, (), (alert,), networks=self.site_networks)
         return ServiceView(entry, line, (site,), (alert,))
 
     def _list_members(self, request: ListMembers) -> MembersView:

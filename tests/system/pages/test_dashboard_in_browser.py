@@ -505,6 +505,17 @@ def test_service_is_listed_as_a_service_and_never_as_a_device(
 
 
 @pytest.mark.long
+@pytest.mark.parametrize(
+    ("networks", "who"),
+    [((), "private networks"), (("192.0.2.0/24",), "192.0.2.0/24"), (("any",), "can connect")],
+)
+def test_page_of_a_written_site_names_its_networks(page, dashboard_server, networks, who):
+    dashboard_server.mesh.site_networks = networks
+    navigate_to_path(page, "/deployments/postfix@mail")
+    expect(page.locator("#protection")).to_contain_text(who)
+
+
+@pytest.mark.long
 def test_service_page_says_whether_each_name_resolves(
     page: Page, dashboard_server: RunningDashboard
 ) -> None:

@@ -43,7 +43,7 @@ def confirm_risk(ctx: CLIContext, host: str, domains: Sequence[str]) -> None:
     )
     ctx.screen.print_note(
         "only the alert name.taken would tell you, if you have set up alerts; register such "
-        "machines as devices, or use a domain that is only for applications"
+        "machines as devices, unless only applications have names there"
     )
     ctx.confirm(f"Let {host} take names below {listed} without an approval?")
 

@@ -60,6 +60,7 @@ def get_service(
         tuple(_iter_alerts(notifications, member_id, label))[:ALERTS_MAX] if has_target else None,
         service_renewals.get_progress(roster.renewal, member_id, label, caller.now),
         obstacle,
+        report.setup.networks if report and report.setup and report.setup.backend else None,
     )
 
 

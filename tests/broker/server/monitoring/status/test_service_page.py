@@ -165,3 +165,10 @@ def test_first_steps_tick_themselves_until_they_are_dismissed(mesh):
 def test_mesh_that_is_not_new_has_no_first_steps(mesh):
     mesh.clock.advance(31 * DAY_S * 1000)
     assert list_steps(mesh) == {}
+
+
+@pytest.mark.parametrize(("backend", "networks"), [("", None), ("app:80", ("192.0.2.0/24",))])
+def test_networks_are_shown_only_for_a_written_site(mesh, backend, networks):
+    setup = ServiceSetup(backend=backend, networks=networks or ())
+    report(mesh, replace(issue(mesh), setup=setup))
+    assert show(mesh).networks == networks
