@@ -5,7 +5,7 @@ once the broker fails to respond, later checks do not wait for it again.
 """
 
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import cached_property
 from pathlib import Path
 from typing import TypeVar
@@ -15,6 +15,7 @@ import msgspec
 from broker.cli.api.client import APIClient
 from broker.cli.context import CLIContext
 from broker.cli.node.supervisor import SupervisedProgram, Supervisor
+from broker.cli.service.site_records import SiteRecord
 from broker.cli.settings_backup import load_valid_part_of_settings
 from broker.common.clock import wall_clock_s
 from broker.common.deploy.service import ServiceDescription
@@ -37,13 +38,18 @@ class DoctorContext:
     Args:
         find_source_use: Describes where a service's server reads its source, or returns "". The
             commands supply it, because they have the presets that know each server's configuration.
+        find_stale_sites: Returns the sites of a site's nginx that listen on an outdated address.
     """
 
     def __init__(
-        self, ctx: CLIContext, find_source_use: Callable[[ServiceDescription], str] = lambda _: ""
+        self,
+        ctx: CLIContext,
+        find_source_use: Callable[[ServiceDescription], str] = lambda _: "",
+        find_stale_sites: Callable[[SiteRecord], Collection[SiteRecord]] = lambda _: (),
     ) -> None:
         self.cli = ctx
         self.find_source_use = find_source_use
+        self.find_stale_sites = find_stale_sites
         self.now = wall_clock_s()
         self.settled_checks: set[str] = set()
         """The checks that were skipped or have reported a problem."""

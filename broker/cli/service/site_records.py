@@ -71,6 +71,14 @@ class SiteRecord(msgspec.Struct, frozen=True):
         """Whether the site's file exists, so that its certificate has to."""
         return self.is_written and os.path.lexists(self.file)
 
+    def describe_user_lines(self) -> str:
+        """Return the files with the user's own lines for this site, or ""."""
+        directory = Path(self.file).parent
+        if self.proxy == "nginx" and not self.container:
+            directory = directory.with_name("certmesh.d")
+        pattern = f"{self.label}.d/*{Path(self.file).suffix}"
+        return ", ".join(map(str, sorted(directory.glob(pattern))))
+
     def read_file(self) -> str | None:
         """Return what the site's file has now, or None if there is no file."""
         try:

@@ -2,12 +2,19 @@
 
 from collections.abc import Iterable, Sequence
 
+from msgspec.structs import replace
+
 from broker.common.deploy.service import ServiceDescription
 from broker.common.duration import format_duration_exact
+
+_PROXY_USERS = {"nginx": "root", "caddy": "caddy"}
+_PROXY_PROBES = ("tcp://127.0.0.1:443",)
 
 
 def list_words(entered: ServiceDescription, names: Sequence[str] = ()) -> list[str]:
     """Return the words after `certmesh`, for a description in its entered form."""
+    if entered.backend and entered.server in _PROXY_USERS:
+        entered = _omit_implied(entered)
     default = ServiceDescription(entered.label)
     crl_reload = {True: ["--crl-reload"], False: ["--no-crl-reload"], None: []}
     return [
@@ -35,6 +42,18 @@ def list_words(entered: ServiceDescription, names: Sequence[str] = ()) -> list[s
         *_value("--run-as", entered.run_as),
         *(["--", *entered.command] if entered.command else []),
     ]
+
+
+def _omit_implied(site: ServiceDescription) -> ServiceDescription:
+    """Leave out what `--backend` takes from the proxy's preset, so that the line suits either."""
+    return replace(
+        site,
+        unit="",
+        user="" if site.user == _PROXY_USERS[site.server] else site.user,
+        place="" if site.place == f"/etc/ssl/certmesh/{site.label}" else site.place,
+        probes=() if site.probes == _PROXY_PROBES else site.probes,
+        crl_reload=site.crl_reload or None,
+    )
 
 
 def _value(option: str, value: str) -> list[str]:

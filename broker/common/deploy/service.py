@@ -21,6 +21,8 @@ from broker.wire.ids import Count, Host, Text
 from broker.wire.json_files import decode_json
 
 STATUS_FILE = "status.json"
+COMMAND_LOCK_FILE = "command.lock"
+"""A command holds this for as long as it may leave a description `unfinished`."""
 TRUST_RECORD_FILE = "trust-delivered"
 LOAD_RECORD_FILE = "loaded.json"
 """The worker's records of the CA and CRL files that a service has been given, and has loaded."""
@@ -72,6 +74,8 @@ class ServiceDescription(msgspec.Struct, frozen=True):
             With `container`, that is an address in the container's network.
         networks: The networks that the site admits, `any`, or none for the mesh's.
         announced: The `.local` names that this host announces once the certificate has them.
+        unfinished: The command that has yet to write the site, after obtaining its certificate.
+        paused_probes: The `probes` that wait for that command.
     """
 
     label: Host
@@ -103,6 +107,8 @@ class ServiceDescription(msgspec.Struct, frozen=True):
     backend: _Backend = ""
     networks: Annotated[tuple[Text, ...], msgspec.Meta(max_length=NETWORKS_MAX)] = ()
     announced: tuple[Text, ...] = ()
+    unfinished: Text = ""
+    paused_probes: tuple[Text, ...] = ()
 
     @classmethod
     def start(cls, label: str) -> Self:
@@ -137,6 +143,9 @@ class ServiceDescription(msgspec.Struct, frozen=True):
             helper="",
             truststore=False,
             announced=(),
+            unfinished="",
+            probes=self.probes or self.paused_probes,
+            paused_probes=(),
         )
 
     @property
@@ -250,6 +259,8 @@ class SavedService(NamedTuple):
 
     def encode(self) -> bytes:
         fields = msgspec.to_builtins(self.config) | msgspec.to_builtins(self.request)
+        if not self.config.unfinished:
+            del fields["unfinished"], fields["paused_probes"]
         if not self.config.backend:
             del fields["backend"], fields["networks"]
         if not self.config.announced:

@@ -458,9 +458,45 @@ def test_site_waits_for_the_approval_of_its_name(host):
     host.site.host.check_output(*PRIMARY, "approval", "approve", "asked", "--yes")
     eventually(lambda: host.has("/etc/ssl/certmesh/asked/key.pem"), WAIT_S)
     assert not host.has(FILES["nginx"].format("asked"))
-    assert [one["state"] for one in list_site_findings(host)] == ["warn"]
-    host.run(line)
+    eventually(lambda: "--backend" in host.site.get_deployment("asked")["hint"], WAIT_S)
+    assert host.site.get_deployment("asked")["state"] == "waiting"
+    assert list_site_findings(host) == []
+    hint = host.site.get_deployment("asked")["hint"]
+    host.run(re.search("certmesh cert add [^;]+", hint)[0] + " --yes")
     assert fetch_echo(host, "asked.local")
+
+    host.run(f"rm {FILES['nginx'].format('asked')}; systemctl reload nginx")
+    (finding,) = list_site_findings(host)
+    host.run(f"{finding['hint']} --yes")
+    assert fetch_echo(host, "asked.local")
+
+
+def test_advice_of_doctor_corrects_a_copied_address_in_all_sites(host):
+    host.run("ip address add 10.77.9.9/32 dev lo")
+    start(host, "nginx", more=f"listen {ADDRESS}:443 ssl;\nlisten 10.77.9.9:443 ssl;")
+    assert f"{ADDRESS}:443" in add(host, "one").stderr
+    host.run("mkdir -p /etc/nginx/certmesh.d/two.d; touch /etc/nginx/certmesh.d/two.d/own.conf")
+    assert "own.conf" in add(host, "two").stderr
+    host.run(f"sed -i '/listen {ADDRESS}/d' /etc/nginx/sites-enabled/old; systemctl reload nginx")
+    eventually(lambda: host.visit("https://old.lan", "-k")[0] == 421)
+    (finding,) = list_site_findings(host)
+    host.run(f"{finding['hint']} --yes")
+    require_old_site(host)
+    assert fetch_echo(host, "one.local")
+    assert fetch_echo(host, "two.local")
+    assert list_site_findings(host) == []
+    assert not host.ask("certmesh cert add one --backend 3000")["changed"]
+
+    host.run("sed -i '/listen 443/d' /etc/nginx/sites-enabled/old; systemctl stop nginx")
+    host.run("sed -i 's/10.77.9.9:443/443/' /etc/nginx/sites-enabled/old")
+    host.run("ip address del 10.77.9.9/32 dev lo")
+    (finding,) = list_site_findings(host)
+    assert "start nginx" in host.run(f"{finding['hint']} --yes", Exit.CONFLICT).stderr
+    host.run("systemctl start nginx")
+    require_old_site(host)
+    assert fetch_echo(host, "one.local")
+    assert "own.conf" in host.run("certmesh cert show two").stderr
+    assert "own.conf" in host.run("certmesh cert remove two --yes").stderr
 
 
 def test_site_takes_its_certificate_from_another_program(host):

@@ -5,7 +5,8 @@ import socket
 import pytest
 
 from broker.cli.node.certificates import read_leaf_summary
-from broker.common.deploy.service import ServiceDescription, ServiceStatus
+from broker.common.deploy.service import COMMAND_LOCK_FILE, ServiceDescription, ServiceStatus
+from broker.common.runtime import locks
 from broker.wire.certificates.deployments import DeploymentReport
 from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.workers.service_cert_harness import ServiceCertHarness, log_events, read_events
@@ -129,3 +130,11 @@ def test_backend_of_a_container_is_judged_by_the_answer_of_the_proxy(
     assert watch.is_down == is_down
     assert set(names) == {"wiki.local"}
     assert len(names) <= requests_max
+
+
+def test_unwritten_site_is_reported_once_its_command_has_exited(site):
+    with locks.lock_file(site.harness.directory / "wiki" / COMMAND_LOCK_FILE):
+        site.harness.add(unfinished="certmesh cert add wiki --backend 3000")
+        assert site.check() == ["installed"]
+    assert site.check() == ["waiting"]
+    assert "--backend 3000" in site.harness.report.remedy

@@ -14,10 +14,12 @@ from broker.common import errors
 from broker.common.certfiles.x509_fields import PARSE_ERRORS
 from broker.common.clock import boottime_ms, wall_clock_s
 from broker.common.deploy.service import (
+    COMMAND_LOCK_FILE,
     SavedService,
     ServiceStatus,
     read_status,
 )
+from broker.common.runtime import locks
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
 from broker.wire.certificates.deployments import (
@@ -426,9 +428,26 @@ class ServiceRenewer:
             yield reports.Fault(
                 "waiting", "", error.detail, approval_hint=error.hint, hint=error.hint
             )
+        if record is not None and not awaits_more and self._is_abandoned():
+            text = "the command that writes its site has not finished"
+            hint = f"on its host, run: sudo {self._config.unfinished}"
+            yield reports.Fault("waiting", "", text, hint=hint)
         if self._backend.is_down and record is not None and record.state == "served":
             text = f"the application at {self._config.backend} does not answer"
             yield reports.Fault("waiting", "", text, is_down=True)
+
+    def _is_abandoned(self) -> bool:
+        """Return whether the command that had yet to write the service's site has exited."""
+        if not self._config.unfinished:
+            return False
+        with (
+            contextlib.suppress(OSError),
+            locks.lock_file(
+                self._directory / self._label / COMMAND_LOCK_FILE, blocking=False
+            ) as is_free,
+        ):
+            return is_free
+        return True
 
     def _iter_trust_faults(self, record: DeploymentHealth | None) -> Iterator[reports.Fault]:
         if not self._trust.error:

@@ -99,9 +99,11 @@ def _iter_sharings(
 def require_consent(found: list[SharedName], *, share: bool) -> tuple[str, ...]:
     """Return the shared names to journal, or raise `NameNotAllowedError` if consent is missing."""
     if not share and (first := next((one for one in found if one.needs_consent), None)):
-        raise NameNotAllowedError(
-            first.describe(), hint="to allow that, repeat the command with --share"
-        )
+        hint = "to allow that, repeat the command with --share"
+        if first.other:
+            revoke = f"certmesh cert revoke {first.other}@{first.member.host}"
+            hint += f"; to move the name instead, first run: {revoke}"
+        raise NameNotAllowedError(first.describe(), hint=hint)
     return tuple(dict.fromkeys(one.name for one in found))
 
 

@@ -461,8 +461,12 @@ def _suggest_service_remedy(
         return Action(f"{edit} --container {shlex.quote(report.successor)}", host)
     if state == "expired" or report.has_source_fault:
         return _suggest_source_remedy(host, report, renewal)
-    if is_new and report.step == "probe":
-        return Action(edit, host, "configure and reload the server; to see what it lacks")
+    has_site = report.setup is not None and bool(report.setup.backend)
+    if (is_new or has_site) and report.step == "probe":
+        advice = "configure and reload the server; to see what it lacks"
+        if has_site:
+            advice = "start the proxy if it is stopped; to write its site again"
+        return Action(edit, host, advice)
     if report.fails_crl_test:
         return Action(advice=_suggest_crl_remedy(host, report, edit))
     if state == "stale":

@@ -13,6 +13,7 @@ from broker.cli.context import CLIContext
 from broker.cli.options import DURATION, CommandWithGlobalOptions, pass_session, share_option
 from broker.cli.revocation import enforcement
 from broker.cli.revocation import options as revoking
+from broker.cli.service import site_records
 from broker.cli.terminal.json_output import to_json_value
 from broker.common.clock import wall_clock_s
 from broker.common.deploy.sites import Site
@@ -104,6 +105,11 @@ def _find_row(
             config = saved_options.read_from_root(ctx, config) or config
             names = row["names"] or service.read_request().names
             row["add_command"] = saved_options.format_add_command(ctx, config, names)
+        if (site := site_records.read_own(ctx.home, name)) and site.describe_user_lines():
+            ctx.screen.print_note(
+                f"its site also has your own lines in {site.describe_user_lines()}, which its "
+                "command does not set up"
+            )
         return {key: row[key] for key in row if key != "served"} | {"host": local.host}, sites
     rows = [r for r in _fetch_rows(api) if r["service"] == name and host in {"", r["host"]}]
     if not rows:

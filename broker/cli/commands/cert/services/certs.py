@@ -4,7 +4,7 @@ import os
 import secrets
 import shlex
 import shutil
-from contextlib import nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
 from typing import Any, Self
 
@@ -20,6 +20,7 @@ from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.common.clock import wall_clock_s
 from broker.common.deploy.service import (
+    COMMAND_LOCK_FILE,
     CommandRequest,
     SavedService,
     ServiceDescription,
@@ -112,6 +113,11 @@ class ServiceFiles(msgspec.Struct, frozen=True):
         self.save(config, request)
         return request
 
+    def lock_for_command(self) -> AbstractContextManager[bool]:
+        _ensure_directory(self.directory)
+        _ensure_directory(self.path)
+        return locks.lock_file(self.path / COMMAND_LOCK_FILE, blocking=True)
+
     def save(self, config: ServiceDescription, request: CommandRequest) -> None:
         write_atomic_keep_group_read(self.config_file, SavedService(config, request).encode())
 
@@ -188,7 +194,10 @@ class ServiceFiles(msgspec.Struct, frozen=True):
             return status
         if not ctx.json:
             ctx.screen.print_note(status.report.detail)
-            ctx.screen.print_note("waiting; if you press Ctrl-C, the request stays open")
+            rest = (
+                ", but you must repeat this command to write the site" if config.unfinished else ""
+            )
+            ctx.screen.print_note(f"waiting; if you press Ctrl-C, the request stays open{rest}")
         timeout_ms = APPROVAL_TIMEOUT_MS if ctx.is_interactive else timeout_ms
         return (
             poll_until_result_or_timeout(

@@ -223,7 +223,7 @@ def _format_options(config: ServiceDescription, names: Sequence[str]) -> dict[st
         "--from-key": config.source.key if config.source else "",
         "--from-ca": config.source.ca if config.source else "",
         "--backend": config.backend,
-        "--network": ", ".join(config.networks),
+        "--network": ", ".join(config.networks) or "default",
         "--to": config.place,
         "--user": config.user,
         "--group-readable": flag[config.group_readable],

@@ -245,4 +245,6 @@ def _print_removal(
         )
     elif stays_valid:
         command = ctx.format_command(f"cert remove {label} --revoke")
-        ctx.screen.print_note(f"its certificate stays valid; to end it: {command}")
+        ctx.screen.print_note(
+            f"its certificate stays valid, and its names reserved; to end both: {command}"
+        )

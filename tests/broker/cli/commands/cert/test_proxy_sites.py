@@ -1,6 +1,7 @@
 """The decisions behind `cert add --backend`. Real proxies are in tests/system/packaging."""
 
 import json
+from contextlib import nullcontext
 from ipaddress import ip_network
 from pathlib import Path
 from types import SimpleNamespace
@@ -8,24 +9,31 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
+from broker.cli.commands.cert.services import certs, changes, presets
 from broker.cli.commands.cert.services.sites import (
     answers,
     nginx_syntax,
     options,
     process,
+    publishing,
+    stale_addresses,
     templates,
     transaction,
 )
 from broker.cli.commands.cert.services.sites.caddy import Caddy
 from broker.cli.commands.cert.services.sites.configuration import Route
 from broker.cli.commands.cert.services.sites.nginx import Nginx
+from broker.cli.doctor import services as doctor
 from broker.cli.service import site_records
 from broker.cli.service.site_records import SiteRecord, Trial
 from broker.common.deploy import add_command, units
 from broker.common.deploy.service import ServiceDescription
-from broker.common.errors import ConflictError, NotFoundError
+from broker.common.errors import ConflictError, NameNotAllowedError, NotFoundError
 from broker.common.runtime.exit_codes import Exit
 from broker.common.settings.sections import DEFAULT_NETWORKS
+from broker.server.authority.names import shared_names
+from broker.server.monitoring.health import deployments
+from broker.wire.certificates.deployments import DeploymentReport
 
 SITE = templates.Site("wiki", ("wiki.local",), "127.0.0.1:3000", ("10.0.0.0/8",), "/etc/ssl/wiki")
 FILE = Path("/etc/nginx/conf.d/zz-certmesh-wiki.conf")
@@ -250,3 +258,133 @@ def test_replaced_machine_needs_no_reload_command_for_a_container():
     assert (config.setup.backend, config.setup.has_command) == ("app:80", False)
     line = " ".join(add_command.list_words(config.entered))
     assert line == "cert add wiki --backend app:80 --network any --container docker:proxy"
+
+
+@pytest.fixture
+def sites(monkeypatch, tmp_path):
+    """Return two sites that have copied an address, in an nginx that is stopped."""
+    monkeypatch.setattr(site_records, "DIRECTORY", tmp_path / "records")
+    monkeypatch.setattr(site_records, "LOCK_FILE", tmp_path / "lock")
+    monkeypatch.setattr(site_records.os, "chown", lambda *_: None)
+    monkeypatch.setattr(process, "find", lambda *_: None)
+    (tmp_path / "nginx.conf").write_text(MAIN)
+    (tmp_path / "conf.d").mkdir()
+    for label in ("tv", "wiki"):
+        file = tmp_path / f"conf.d/zz-certmesh-{label}.conf"
+        file.write_text(render(label, ["10.0.0.3:443", "443"], ["10.0.0.3:80"]))
+        record = SiteRecord(label, "/home", "", "nginx", str(file), "/tls", (), "app:80")
+        site_records.save(replace(record, text=file.read_text()))
+    return site_records.list_all()
+
+
+def render(label, https, http):
+    return templates.render_nginx(SITE._replace(label=label), "own/*.conf", https, http, ())
+
+
+def write_users_site(sites, listens):
+    Path(sites[0].file).with_name("old.conf").write_text(f"server {{ {listens} }}")
+
+
+def check_sites(monkeypatch, sites):
+    configs = [ServiceDescription(one.label, backend=one.backend) for one in sites]
+    monkeypatch.setattr(doctor, "_read_configs", lambda _: configs)
+    monkeypatch.setattr(doctor, "run_as_root_if_started_as_root", lambda: nullcontext(True))
+    node = SimpleNamespace(
+        cli=SimpleNamespace(home="/home"), format_command=str, find_stale_sites=stale_addresses.find
+    )
+    return [(one.state, one.hint) for one in doctor.check_sites(node)]
+
+
+def test_address_that_the_user_gave_up_is_corrected_in_all_sites(monkeypatch, sites):
+    write_users_site(sites, "listen 443 ssl; listen 80;")
+    assert check_sites(monkeypatch, sites) == [("fail", "sudo cert edit wiki")]
+    with pytest.raises(ConflictError, match="corrected"):  # but nginx is stopped
+        stale_addresses.correct(sites[1])
+    for site in site_records.list_all():
+        assert site.read_file() == site.text == render(site.label, ["443"], ["80"])
+    assert check_sites(monkeypatch, sites) == []
+
+
+@pytest.mark.parametrize(
+    "listens", ["listen 10.0.0.3:443 ssl; listen 10.0.0.3:80; listen 127.0.0.1:80;", "listen 81;"]
+)
+def test_address_stays_while_the_user_has_it_or_no_other(monkeypatch, sites, listens):
+    write_users_site(sites, listens)
+    assert check_sites(monkeypatch, sites) == []
+
+
+def test_address_in_an_edited_site_is_left_to_the_user(sites):
+    write_users_site(sites, "listen 443 ssl;")
+    Path(sites[0].file).write_text(f"{sites[0].text}# mine")
+    with pytest.raises(ConflictError, match="edited"):
+        stale_addresses.correct(sites[1])
+    assert [one.read_file() for one in sites] == [f"{sites[0].text}# mine", sites[1].text]
+
+
+def test_deleted_site_is_to_be_written_again(monkeypatch, sites):
+    Path(sites[0].file).unlink()
+    assert check_sites(monkeypatch, sites) == [("fail", "sudo cert edit tv")]
+
+
+@pytest.mark.parametrize("state", ["stale", "failed"])
+def test_site_that_is_not_served_is_not_to_be_renewed(state):
+    setup = ServiceDescription("wiki", backend="app:80").setup
+    report = DeploymentReport("wiki", state, step="probe", detail="other", setup=setup)
+    entry = deployments._describe_service("nas", report, 0, is_new=False, can_edit=True)
+    assert entry.command == "certmesh cert edit wiki"
+
+
+def test_lines_of_the_user_are_found(sites, tmp_path):
+    own = tmp_path / "certmesh.d/wiki.d/password.conf"
+    own.parent.mkdir(parents=True)
+    own.touch()
+    own.with_suffix(".bak").touch()
+    assert [one.describe_user_lines() for one in sites] == ["", str(own)]
+
+
+@pytest.mark.parametrize("proxy", process.KINDS)
+def test_command_of_a_site_suits_either_proxy(proxy):
+    preset = presets.load()[proxy]
+    config = ServiceDescription(
+        "wiki",
+        backend="app:80",
+        place=preset.directory.format(label="wiki"),
+        user=preset.user,
+        unit=preset.unit,
+        probes=(preset.probe,),
+        crl_reload=False,
+    )
+    assert " ".join(add_command.list_words(config.entered)) == "cert add wiki --backend app:80"
+    assert "--user" in add_command.list_words(replace(config, user="www").entered)
+
+
+def test_stopped_proxy_is_not_to_be_started_beside_the_other(monkeypatch):
+    monkeypatch.setattr(process, "find", lambda kind: make_proxy(kind, ""))
+    monkeypatch.setattr(process.container_program, "list_ports", lambda _: ({443}, {443}))
+    assert "--for caddy" in process.build_stopped_error("nginx", "").hint
+
+
+def test_name_of_a_service_on_another_host_can_be_moved():
+    shared = shared_names.SharedName("tv.local", SimpleNamespace(host="birch"), "tv", True)
+    with pytest.raises(NameNotAllowedError) as caught:
+        shared_names.require_consent([shared], share=False)
+    assert "cert revoke tv@birch" in caught.value.hint
+
+
+def test_unset_networks_are_called_the_default():
+    before = ServiceDescription("wiki", backend="app:80", networks=("any",))
+    after = replace(before, networks=())
+    lines = changes.list_changes(before, after, (), (), changes.ServiceChange())
+    assert lines == ["--network: any -> default"]
+
+
+def test_kill_while_a_name_is_added_leaves_the_command_and_the_probes(monkeypatch, tmp_path):
+    monkeypatch.setattr(certs.ServiceFiles, "read_leaf", lambda _: SimpleNamespace(names=("a",)))
+    service = certs.ServiceFiles("nas", tmp_path, "wiki")
+    config = ServiceDescription("wiki", backend="app:80", probes=("tcp://127.0.0.1:443",))
+    service.save(config, service.read_request())
+    with publishing._pausing_probes(service, ("a", "b"), "certmesh cert add wiki"):
+        left = service.read_config()
+    assert (left.probes, left.unfinished) == ((), "certmesh cert add wiki")
+    assert left.entered == config.entered
+    assert service.read_config() == config

@@ -4,7 +4,7 @@ import json
 from http import HTTPStatus
 
 from broker.cli.commands.cert.services.container import SELINUX
-from broker.cli.commands.cert.services.sites import answers, options
+from broker.cli.commands.cert.services.sites import answers, nginx, options, templates
 from broker.cli.commands.cert.services.sites.configuration import Configuration, Route
 from broker.cli.commands.cert.services.sites.planning import Plan
 from broker.cli.commands.cert.services.sites.process import Proxy
@@ -93,7 +93,13 @@ def _describe_exposure(plan: Plan) -> str:
     is_hidden &= not _find_other_listener(plan.current.proxy, site.backend)
     is_hidden &= not plan.old.text or plan.old.backend != site.backend
     now = ", which only this host can reach now" if is_hidden else ""
-    return f"This lets everyone {who} reach {site.backend}{now}."
+    text = f"This lets everyone {who} reach {site.backend}{now}."
+    if copied := sorted(filter(nginx.has_address, templates.read_endpoints(plan.trial.text))):
+        text += (
+            f" Like your sites, it listens on {', '.join(copied)}; if you change that in them, "
+            f"run certmesh cert edit {site.label}, or they may stop answering."
+        )
+    return text
 
 
 def _find_other_listener(proxy: Proxy, backend: str) -> str:

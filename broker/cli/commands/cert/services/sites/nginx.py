@@ -9,6 +9,7 @@ from broker.cli.commands.cert.services.sites import nginx_syntax, templates
 from broker.cli.commands.cert.services.sites.configuration import Configuration, Route
 from broker.cli.commands.cert.services.sites.process import Proxy
 from broker.cli.commands.cert.services.sites.templates import HTTP_PORT, HTTPS_PORT, Site
+from broker.cli.service import site_records
 from broker.cli.service.site_records import Trial
 from broker.common.errors import ConflictError
 from broker.common.settings.advertised_addresses import join_host_port, split_host_and_port
@@ -24,9 +25,9 @@ class Nginx(Configuration):
     def __init__(self, proxy: Proxy) -> None:
         super().__init__(proxy)
         self._options = proxy.reload_command[3:]
-        self._files = nginx_syntax.split_dump(proxy.run("-T", *self._options))
-        self._main = Path(next(iter(self._files)))
-        self._layout = nginx_syntax.parse(self._files)
+        self.files = nginx_syntax.split_dump(proxy.run("-T", *self._options))
+        self._main = Path(next(iter(self.files)))
+        self._layout = nginx_syntax.parse(self.files)
 
     @override
     def choose_file(self, label: str) -> Path:
@@ -72,7 +73,7 @@ class Nginx(Configuration):
     @override
     def plan(self, site: Site, file: Path, own_names: tuple[str, ...]) -> Trial:
         seen = self._translate(file)
-        new_names = set(site.names) - set(own_names if seen in self._files else ())
+        new_names = set(site.names) - set(own_names if seen in self.files else ())
         for server in self._layout.servers:
             for name in new_names:
                 if server.file != seen and any(nginx_syntax.covers(n, name) for n in server.names):
@@ -85,15 +86,15 @@ class Nginx(Configuration):
             site._replace(backend=backend),
             f"{extras}/{site.label}.d/*.conf",
             self._choose_https_endpoints(),
-            self._list_http_endpoints(),
+            list_endpoints(self._layout, HTTP_PORT),
             resolvers,
         )
-        self._require_same_defaults(nginx_syntax.parse(self._files | {seen: text}))
+        require_same_defaults(self._layout, nginx_syntax.parse(self.files | {seen: text}))
         return Trial(text)
 
     @override
     def rehearse(self, file: Path, trial: Trial) -> None:
-        changed = nginx_syntax.parse(self._files | {self._translate(file): trial.text})
+        changed = nginx_syntax.parse(self.files | {self._translate(file): trial.text})
         self._test_copy(
             self._main, changed.flattened, self._layout.flattened, "-t", *self._options, "-c"
         )
@@ -114,27 +115,9 @@ class Nginx(Configuration):
                 "site would disturb; nothing was changed",
                 hint="omit --backend, and write the site yourself",
             )
-        has_ipv6 = any(one.startswith("[::]:") for one in self._list_http_endpoints())
-        return sorted(endpoints) or ["443", *(["[::]:443"] if has_ipv6 else [])]
-
-    def _list_http_endpoints(self) -> list[str]:
-        listens = self._layout.list_listens(HTTP_PORT)
-        other = {one.endpoint for one in listens if {"ssl", "proxy_protocol"} & set(one.options)}
-        return sorted({one.endpoint for one in listens} - other)
-
-    def _require_same_defaults(self, changed: nginx_syntax.Layout) -> None:
-        for port in (HTTPS_PORT, HTTP_PORT):
-            for listen in self._layout.list_listens(port):
-                before = self._layout.find_default(listen.endpoint)
-                if before is None or Path(before.file).name.startswith(PREFIX):
-                    continue
-                if changed.find_default(listen.endpoint) != before:
-                    raise ConflictError(
-                        f"nginx would read the new site before {before.file}, and give it the "
-                        "clients that use an address or another name; nothing was changed",
-                        hint=f"add default_server to the line listen {listen.endpoint} of the "
-                        "first site in that file, and repeat this command",
-                    )
+        has_ipv6 = any(one.startswith("[::]:") for one in list_endpoints(self._layout, HTTP_PORT))
+        first = ["443", *(["[::]:443"] if has_ipv6 else [])]
+        return list_endpoints(self._layout, HTTPS_PORT) or first
 
     def _resolve(self, backend: str) -> tuple[str, list[str]]:
         """Return the backend, and the DNS servers for its name. Those do not know /etc/hosts."""
@@ -153,6 +136,41 @@ class Nginx(Configuration):
                 hint=f"give its address instead: --backend ADDRESS:{port}",
             )
         return backend, resolvers
+
+
+def list_endpoints(layout: nginx_syntax.Layout, port: int) -> list[str]:
+    """Return where a site has to listen on a port.
+
+    nginx gives a connection only to the sites that name its address, if any does. A site therefore
+    needs each address that the user's sites name, and must name no other.
+    """
+    own = {Path(record.file).name for record in site_records.list_all() if record.text}
+    servers = [server for server in layout.servers if Path(server.file).name not in own]
+    users = {one.endpoint for one in layout._replace(servers=servers).list_listens(port)}
+    listens = layout.list_listens(port)
+    other = {"proxy_protocol", "ssl"} if port == HTTP_PORT else set()
+    usable = {one.endpoint for one in listens}
+    usable -= {one.endpoint for one in listens if other & set(one.options)}
+    return sorted(one for one in usable if one in users or not (users and has_address(one)))
+
+
+def has_address(endpoint: str) -> bool:
+    return not endpoint.removeprefix("[::]:").isdecimal()
+
+
+def require_same_defaults(layout: nginx_syntax.Layout, changed: nginx_syntax.Layout) -> None:
+    for port in (HTTPS_PORT, HTTP_PORT):
+        for listen in layout.list_listens(port):
+            before = layout.find_default(listen.endpoint)
+            if before is None or Path(before.file).name.startswith(PREFIX):
+                continue
+            if changed.find_default(listen.endpoint) != before:
+                raise ConflictError(
+                    f"nginx would read the new site before {before.file}, and give it the "
+                    "clients that use an address or another name; nothing was changed",
+                    hint=f"add default_server to the line listen {listen.endpoint} of the "
+                    "first site in that file, and repeat this command",
+                )
 
 
 def _is_plain_address(text: str) -> bool:

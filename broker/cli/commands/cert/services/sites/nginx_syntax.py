@@ -1,12 +1,14 @@
 """Read the output of `nginx -T`: its includes, and the servers in the order that nginx has them."""
 
+import glob
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from pathlib import PurePosixPath
+from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
 DEPTH_MAX = 16
+FILES_MAX = 10_000
 _FILE = re.compile(r"^# configuration file (/.*):\n", re.MULTILINE)
 _TOKEN = re.compile(
     r"""#[^\n]*|"(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])*'|[;{}]|(?:\$\{\w+\}|\\.|[^\s;{\\])+""", re.DOTALL
@@ -59,6 +61,19 @@ def split_dump(dump: str) -> dict[str, str]:
     """Return the text of each file by its path, the main file first."""
     parts = _FILE.split(dump)[1:]
     return dict(zip(parts[::2], parts[1::2], strict=True))
+
+
+def read_files(main: str) -> dict[str, str]:
+    """Return what `split_dump` would, for a configuration that nginx refuses to print."""
+    files: dict[str, str] = {}
+    paths = [main]
+    while paths and len(files) < FILES_MAX:
+        if (path := paths.pop()) not in files and Path(path).is_file():
+            files[path] = Path(path).read_text(encoding="utf-8", errors="replace")
+            for statement in _split(path, files[path]):
+                if statement.words[:1] == ("include",):
+                    paths += glob.glob(_make_absolute(main, statement.words[-1]))  # noqa: PTH207 (an absolute pattern)
+    return files
 
 
 def matches(pattern: str, path: str) -> bool:

@@ -177,6 +177,12 @@ def inspect_container(engine: str, container: Container) -> Proxy | None:
 def build_stopped_error(kind: str, container: str) -> ConflictError:
     name = f"the container {container}" if container else kind
     start = "start it" if container else f"run sudo systemctl start {kind}"
+    for other in () if container else set(KINDS) - {kind}:
+        if (proxy := find(other)) and _has_https_port(proxy):
+            return ConflictError(
+                f"{kind} is not running, and {other} has port 443; nothing was changed",
+                hint=f"use cert add with --for {other}, or stop {other} and start {kind}",
+            )
     return ConflictError(
         f"{name} is not running, so a site cannot be checked; nothing was changed",
         hint=f"{start}, and repeat this command",
@@ -199,13 +205,17 @@ def choose_on_host() -> str:
             "with --container",
         )
     running = [proxy for kind in installed if (proxy := find(kind))]
-    serving = [p for p in running if HTTPS_PORT in container_program.list_ports(p.program.pid)[0]]
+    serving = [p for p in running if _has_https_port(p)]
     for choices in ([p.kind for p in serving], [p.kind for p in running], installed):
         if len(choices) == 1:
             return choices[0]
     raise ConflictError(
         "this host has both nginx and Caddy", hint="choose one with --for nginx or --for caddy"
     )
+
+
+def _has_https_port(proxy: Proxy) -> bool:
+    return HTTPS_PORT in container_program.list_ports(proxy.program.pid)[0]
 
 
 def _read_main_pid(unit: str) -> int:

@@ -20,6 +20,7 @@ from broker.cli.commands.cert.services.sites import (
     messages,
     options,
     planning,
+    stale_addresses,
     templates,
     transaction,
 )
@@ -30,6 +31,7 @@ from broker.cli.terminal import interrupts
 from broker.common.deploy.service import ServiceDescription
 from broker.common.errors import ConflictError, MeshError, NotPrimaryError, StorageError
 from broker.wire.hostname import is_dns_name
+from broker.wire.ids import TEXT_LENGTH_MAX
 
 
 @contextmanager
@@ -56,6 +58,8 @@ def apply(
     dry_run: bool,
 ) -> int:
     """Make the change, print the result, and return the exit status."""
+    if not dry_run:
+        _correct_addresses(ctx, config)
     names, remark = _choose_names(ctx, service, config, change)
     admitted = options.list_admitted(ctx, service.host, config.networks)
     with run_as_root_if_started_as_root() if dry_run else locked(ctx):
@@ -63,6 +67,8 @@ def apply(
         if lines := messages.list_missing_setup(current):
             return messages.print_setup(ctx, current.proxy, config.label, lines, dry_run=dry_run)
         plan = planning.build(ctx, current, config, names, admitted)
+    if not plan.old.text and (lines := plan.new.describe_user_lines()):
+        remark += f" The site also gets your earlier lines in {lines}."
     if dry_run:
         return messages.print_dry_run(ctx, plan, remark)
     if plan.is_needed:
@@ -74,16 +80,33 @@ def apply(
         change = change._replace(names=tuple(dict.fromkeys((*change.names, *missing))))
     change = change._replace(owns_place=bool(plan.old.text) and plan.old.place == config.place)
     is_new = service.read_config() is None
-    with interrupts.raise_once(), _pausing_probes(service, names):
-        _obtain_certificate(ctx, service, config, change, plan)
-        try:
-            site = _write_site(ctx, config, names or _read_names(service), admitted)
-        except (MeshError, KeyboardInterrupt):
-            if is_new:
-                _take_back(ctx, service)
-            raise
-    site = site._replace(is_first=is_new or not plan.old.text)
-    return deployment.apply(ctx, service, config, change._replace(site=site))
+    command = ctx.format_command(plan.new.command)
+    if len(command) > TEXT_LENGTH_MAX // 2:
+        command = ctx.format_command(f"cert add {config.label} ALL_ITS_OPTIONS")
+    with service.lock_for_command():
+        with interrupts.raise_once(), _pausing_probes(service, names, command):
+            _obtain_certificate(ctx, service, replace(config, unfinished=command), change, plan)
+            try:
+                site = _write_site(ctx, config, names or _read_names(service), admitted)
+            except (MeshError, KeyboardInterrupt):
+                if is_new:
+                    _take_back(ctx, service)
+                raise
+        site = site._replace(is_first=is_new or not plan.old.text)
+        return deployment.apply(ctx, service, config, change._replace(site=site))
+
+
+def _correct_addresses(ctx: CLIContext, config: ServiceDescription) -> None:
+    """Come before the plan, which needs a running nginx."""
+    with locked(ctx):
+        site = site_records.read_own(ctx.home, config.label)
+        if site is None or not (stale := stale_addresses.find(site)):
+            return
+    files = ", ".join(one.file for one in stale)
+    ctx.confirm(f"Give {files} the addresses that your own sites have now, and reload nginx?")
+    with interrupts.raise_once(), locked(ctx):
+        stale_addresses.correct(site)
+    ctx.screen.print_note(f"corrected the addresses in {files}")
 
 
 def _choose_names(
@@ -134,7 +157,7 @@ def _read_names(service: ServiceFiles) -> tuple[str, ...]:
 
 
 @contextmanager
-def _pausing_probes(service: ServiceFiles, names: tuple[str, ...]) -> Iterator[None]:
+def _pausing_probes(service: ServiceFiles, names: tuple[str, ...], command: str) -> Iterator[None]:
     """Keep the node from reporting a name that the certificate has gained ahead of the site."""
     before = service.read_config()
     leaf = service.read_leaf()
@@ -142,11 +165,13 @@ def _pausing_probes(service: ServiceFiles, names: tuple[str, ...]) -> Iterator[N
         yield
         return
     try:
-        service.save(replace(before, probes=()), service.read_request())
+        paused = replace(before, probes=(), paused_probes=before.entered.probes, unfinished=command)
+        service.save(paused, service.read_request())
         yield
     finally:
         if after := service.read_config():
-            service.save(replace(after, probes=before.probes), service.read_request())
+            after = replace(after, probes=before.probes, paused_probes=before.paused_probes)
+            service.save(replace(after, unfinished=before.unfinished), service.read_request())
 
 
 def _obtain_certificate(
@@ -189,6 +214,7 @@ def _describe_interim(
     before = previous or ServiceDescription(config.label)
     interim = replace(config, backend=before.backend, networks=before.networks)
     interim = replace(interim, probes=before.probes, require_crl_test=before.require_crl_test)
+    interim = replace(interim, paused_probes=before.paused_probes)
     if before.has_reload:
         return interim
     return replace(interim.with_units((), restart=False), root_command=(), container="", engine="")

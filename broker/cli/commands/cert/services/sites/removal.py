@@ -62,6 +62,10 @@ def remove(ctx: CLIContext, label: str, command: str) -> str:
             use = _remove_file(ctx, record, command)
             if not ctx.json:
                 ctx.screen.line(f"removed the site {record.file}")
+        if record.text and (lines := record.describe_user_lines()):
+            ctx.screen.print_note(
+                f"your own lines stay in {lines}; if the site moves to another host, copy them"
+            )
         site_records.delete(label)
         return use
 

@@ -196,7 +196,23 @@ def _fill_in(template: str, site: Site, **values: str) -> str:
         header=STATUS_HEADER,
         revision=_REVISION,
     )
-    text = re.sub(r"\n+", "\n", text)
+    return _add_revision(re.sub(r"\n+", "\n", text))
+
+
+def read_endpoints(text: str) -> set[str]:
+    """Return where a rendered nginx site listens."""
+    return set(re.findall(r"(?m)^    listen ([^\s;]+)", text))
+
+
+def replace_endpoints(text: str, https: Sequence[str], http: Sequence[str]) -> str:
+    """Return a rendered nginx site as it would have been with these endpoints."""
+    for endpoints, option in ((https, " ssl"), (http, "")):
+        if lines := "".join(f"    listen {one}{option};\n" for one in endpoints):
+            text = re.sub(rf"(?m)(^    listen \S+{option};\n)+", lines, text)
+    return _add_revision(text.replace(read_revision(text), _REVISION))
+
+
+def _add_revision(text: str) -> str:
     return text.replace(_REVISION, hashlib.sha256(text.encode()).hexdigest()[:16])
 
 

@@ -59,7 +59,7 @@ def run(current: Configuration, old: SiteRecord, new: SiteRecord, trial: Trial) 
             _append_import(trial)
             load(proxy)
             proxy.reload()
-            _require_loaded(proxy, new if trial.text else old, trial)
+            require_loaded(proxy, new if trial.text else old, trial)
             _require_same(proxy, baseline, may_close=not trial.text)
             ignore_signals()
             site_records.save(replace(new, text=trial.text, trial=None))
@@ -143,7 +143,7 @@ def _build_error(proxy: Proxy, error: BaseException, outcome: str) -> ConflictEr
     )
 
 
-def _require_loaded(proxy: Proxy, site: SiteRecord, trial: Trial) -> None:
+def require_loaded(proxy: Proxy, site: SiteRecord, trial: Trial) -> None:
     """Wait until every name and address is served from the new text, or not from the old."""
     routes = [Route(name, templates.HTTPS_PORT, is_tls=True) for name in site.names]
     revision = templates.read_revision(trial.text or site.text)
