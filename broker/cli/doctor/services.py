@@ -126,34 +126,38 @@ def check_sources(node: DoctorContext) -> Iterator[Finding]:
 
 def check_sites(node: DoctorContext) -> Iterator[Finding]:
     """Report a change to a proxy's site that was killed, and a site that is not complete."""
+    configs = {config.label: config for config in _read_configs(node)}
     findings = []
-    configs = _read_configs(node)
-    backends = {config.label: config.backend for config in configs}
-    # The check of the deployments has these, unless their command is still running.
-    unfinished = {config.label for config in configs if config.unfinished and node.status}
     with run_as_root_if_started_as_root() as is_root:
         records = [one for one in site_records.list_all() if one.home == str(node.cli.home)]
         if is_root and records:
             with site_records.lock(blocking=False) as is_idle:
                 records = records if is_idle else []
-                findings = _check_addresses(node, [one for one in records if one.label in backends])
+                findings = _check_addresses(node, [one for one in records if one.label in configs])
     yield from findings
     for site in records:
-        hint = f"sudo {node.format_command(site.trial.command if site.trial else site.command)}"
-        if site.trial:
-            yield Finding("sites", "fail", f"a change to {site.file} was interrupted", hint)
-        elif site.label in unfinished:
-            continue
-        elif site.label in backends and site.text and not site.is_live:
-            edit = node.format_command(f"cert edit {site.label}")
-            yield Finding("sites", "fail", f"{site.file} is missing", f"sudo {edit}")
-        elif site.label in backends and not (site.text and backends[site.label] == site.backend):
-            detail = f"the command that sets up the site of {site.label} has not finished"
-            yield Finding("sites", "warn", detail, hint)
-        elif site.is_live and site.label not in backends:
+        yield from _check_site(node, site, configs.get(site.label))
+
+
+def _check_site(
+    node: DoctorContext, site: site_records.SiteRecord, config: ServiceDescription | None
+) -> Iterator[Finding]:
+    hint = f"sudo {node.format_command(site.trial.command if site.trial else site.command)}"
+    if site.trial:
+        yield Finding("sites", "fail", f"a change to {site.file} was interrupted", hint)
+    elif config is None:
+        if site.is_live:
             remove = node.format_command(f"cert remove {site.label}")
             detail = f"nothing renews the certificate of {site.file}"
             yield Finding("sites", "warn", detail, f"{hint}; or to end it: sudo {remove}")
+    elif config.unfinished and node.status:
+        return  # the check of the deployments reports it, unless the command is still running
+    elif site.text and not site.is_live:
+        edit = node.format_command(f"cert edit {site.label}")
+        yield Finding("sites", "fail", f"{site.file} is missing", f"sudo {edit}")
+    elif not site.text or config.backend != site.backend:
+        detail = f"the command that sets up the site of {site.label} has not finished"
+        yield Finding("sites", "warn", detail, hint)
 
 
 def _check_addresses(node: DoctorContext, sites: list[site_records.SiteRecord]) -> list[Finding]:

@@ -453,7 +453,8 @@ def test_stopped_application_and_unknown_name_only_warn(host):
 def test_site_waits_for_the_approval_of_its_name(host):
     start(host, "nginx")
     line = "certmesh cert add asked --backend 3000 --yes"
-    assert "repeat this command" in host.run(f"{line} --timeout 8s", Exit.CONFLICT).stderr
+    notes = host.run(f"{line} --timeout 8s", Exit.CONFLICT).stderr
+    assert any("Ctrl-C" in one and "repeat" in one for one in notes.splitlines())
     assert not host.has(FILES["nginx"].format("asked"))
     host.site.host.check_output(*PRIMARY, "approval", "approve", "asked", "--yes")
     eventually(lambda: host.has("/etc/ssl/certmesh/asked/key.pem"), WAIT_S)
@@ -496,7 +497,8 @@ def test_advice_of_doctor_corrects_a_copied_address_in_all_sites(host):
     require_old_site(host)
     assert fetch_echo(host, "one.local")
     assert "own.conf" in host.run("certmesh cert show two").stderr
-    assert "own.conf" in host.run("certmesh cert remove two --yes").stderr
+    notes = host.run("certmesh cert remove two --yes").stderr
+    assert "own.conf" in notes
 
 
 def test_site_takes_its_certificate_from_another_program(host):

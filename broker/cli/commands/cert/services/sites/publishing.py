@@ -31,7 +31,7 @@ from broker.cli.terminal import interrupts
 from broker.common.deploy.service import ServiceDescription
 from broker.common.errors import ConflictError, MeshError, NotPrimaryError, StorageError
 from broker.wire.hostname import is_dns_name
-from broker.wire.ids import TEXT_LENGTH_MAX
+from broker.wire.hosts.invite import TEXT_LENGTH_MAX
 
 
 @contextmanager
