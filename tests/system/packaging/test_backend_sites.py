@@ -497,8 +497,7 @@ def test_advice_of_doctor_corrects_a_copied_address_in_all_sites(host):
     require_old_site(host)
     assert fetch_echo(host, "one.local")
     assert "own.conf" in host.run("certmesh cert show two").stderr
-    notes = host.run("certmesh cert remove two --yes").stderr
-    assert "own.conf" in notes
+    assert "own.conf" in host.run("certmesh cert remove two --yes").stderr
 
 
 def test_site_takes_its_certificate_from_another_program(host):
