@@ -43,13 +43,19 @@ class Session(NamedTuple):
     response: bytes = b""
 
 
-def run(target: TLSProbeTarget, name: str, pair: tuple[Path, Path] | None = None) -> Session:
+def run(
+    target: TLSProbeTarget,
+    name: str,
+    pair: tuple[Path, Path] | None = None,
+    wait_s: float = RESPONSE_TIMEOUT_S,
+) -> Session:
     """Open one session and end it politely.
 
     Args:
         target: Where to connect.
         name: The SNI name, or "" for none.
         pair: The files of a client certificate and its key.
+        wait_s: How long the server may be silent after the handshake.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
@@ -66,7 +72,7 @@ def run(target: TLSProbeTarget, name: str, pair: tuple[Path, Path] | None = None
         stream = _Stream(connection, context, name)
         try:
             stream.do_handshake()
-            response = _read_response(stream, name or target.url_host)
+            response = _read_response(stream, name or target.url_host, wait_s)
         except TimeoutError:
             session = Session("silent", stream.was_asked)
         except OSError:
@@ -128,10 +134,10 @@ class _Stream:
         raise TimeoutError
 
 
-def _read_response(stream: _Stream, host: str) -> bytes:
+def _read_response(stream: _Stream, host: str, wait_s: float) -> bytes:
     if stream.tls.selected_alpn_protocol() is not None:
         stream.sendall(f"HEAD / HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n".encode())
-    stream.settimeout(RESPONSE_TIMEOUT_S)
+    stream.settimeout(wait_s)
     return stream.recv(RESPONSE_BYTES_MAX)
 
 

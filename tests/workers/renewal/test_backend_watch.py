@@ -6,14 +6,15 @@ import pytest
 
 from broker.cli.node.certificates import read_leaf_summary
 from broker.common.deploy.service import COMMAND_LOCK_FILE, ServiceDescription, ServiceStatus
+from broker.common.host import tls_session
 from broker.common.runtime import locks
 from broker.wire.certificates.deployments import DeploymentReport
 from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.workers.service_cert_harness import ServiceCertHarness, log_events, read_events
 from workers.renewal import probe
+from workers.renewal.hook import BlockingHookWaiter
 from workers.renewal.outcomes import ServedCertificate
-from workers.renewal.services import backend_watch, site_probe
-from workers.renewal.services.site_verdict import SILENT, Response
+from workers.renewal.services import backend_watch
 
 PROBES = ("tcp://127.0.0.1:443",)
 
@@ -112,18 +113,19 @@ def test_another_backend_starts_without_the_fault_of_the_old_one(site):
         ("HTTP/1.1 504 Gateway Timeout", True, 12),
         ("HTTP/1.1 500 Internal Server Error", False, 3),
         ("HTTP/1.1 401 Unauthorized", False, 3),
-        (SILENT, False, 3),
+        ("", True, 12),
     ],
 )
 def test_backend_of_a_container_is_judged_by_the_answer_of_the_proxy(
     clock, monkeypatch, answer, is_down, requests_max
 ):
     names = []
-    monkeypatch.setattr(
-        site_probe, "fetch_response", lambda _, name, __: names.append(name) or Response(answer)
-    )
+    session = tls_session.Session("answered" if answer else "silent", response=answer.encode())
+    monkeypatch.setattr(tls_session, "run", lambda _, name, **__: names.append(name) or session)
     config = ServiceDescription("wiki", probes=PROBES, container="proxy", backend="app:3000")
-    watch = backend_watch.BackendWatch(config, ServiceStatus(DeploymentReport("wiki", "served")))
+    watch = backend_watch.BackendWatch(
+        config, ServiceStatus(DeploymentReport("wiki", "served")), BlockingHookWaiter()
+    )
     for _ in range(12):
         watch.advance(("wiki.local",))
         clock.advance(40_000)

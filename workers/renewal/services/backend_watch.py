@@ -6,14 +6,20 @@ into the service's report, so it cannot fail or roll back a deployment.
 
 import socket
 from collections.abc import Sequence
+from functools import partial
 
 from broker.common.clock import boottime_ms, wall_clock_s
 from broker.common.deploy.service import ServiceDescription, ServiceStatus
+from broker.common.host import tls_session
 from broker.common.settings.probe_target import list_server_names, parse_tls_probe_target
+from workers.renewal import probe
 from workers.renewal.deployment.probe_policy import BOOT_MS, CHECK_INTERVAL_MS, get_next_check_ms
-from workers.renewal.services import site_probe
+from workers.renewal.hook import HookProcessWaiter
 
 CONNECT_TIMEOUT_S = 2.0
+RESPONSE_TIMEOUT_S = 8.0
+"""A proxy may wait a minute for a backend that is gone, so this much silence counts as down."""
+GATEWAY_ERRORS = (b"HTTP/1.1 502", b"HTTP/1.1 504")
 GRACE_S = 30
 """An application that is down for only one check was probably restarting."""
 REQUEST_INTERVAL_MS = 240_000
@@ -28,7 +34,10 @@ class BackendWatch:
         is_down: It was still down after `GRACE_S`.
     """
 
-    def __init__(self, config: ServiceDescription, status: ServiceStatus) -> None:
+    def __init__(
+        self, config: ServiceDescription, status: ServiceStatus, waiter: HookProcessWaiter
+    ) -> None:
+        self._waiter = waiter
         self._config = config
         self._due_ms = BOOT_MS
         setup = status.report.setup
@@ -41,7 +50,7 @@ class BackendWatch:
         now_ms = boottime_ms()
         if now_ms < self._due_ms:
             return
-        is_up = self._ask_proxy(names) if self._config.has_proxy_in_container else self._connect()
+        is_up = self._check(names)
         if is_up:
             self.down_since = 0
             self.is_down = False
@@ -54,6 +63,14 @@ class BackendWatch:
             interval_ms = max(interval_ms, self._config.probe_interval_ms)
         self._due_ms = get_next_check_ms(now_ms, interval_ms)
 
+    def _check(self, names: Sequence[str]) -> bool | None:
+        """Check in a thread, so that the worker keeps sending its heartbeats."""
+        results: list[bool | None] = [None]
+        is_hidden = self._config.has_proxy_in_container
+        check = partial(self._ask_proxy, names) if is_hidden else self._connect
+        probe.run_together([lambda: results.append(check())], self._waiter)
+        return results[-1]
+
     def _connect(self) -> bool:
         host, _, port = self._config.backend.rpartition(":")
         try:
@@ -64,8 +81,12 @@ class BackendWatch:
 
     def _ask_proxy(self, names: Sequence[str]) -> bool | None:
         """Return whether the proxy reaches the application, or None if its answer does not say."""
-        targets = (t for t in self._config.probes if parse_tls_probe_target(t).protocol == "tcp")
-        if (target := next(targets, None)) is None:
+        parsed = {target: parse_tls_probe_target(target) for target in self._config.probes}
+        target = next((text for text, one in parsed.items() if one.protocol == "tcp"), None)
+        if target is None:
             return None
-        response = site_probe.fetch_response(target, list_server_names(target, names)[0], None)
-        return not response.is_gateway_error if response.is_http else None
+        name = list_server_names(target, names)[0]
+        session = tls_session.run(parsed[target], name, wait_s=RESPONSE_TIMEOUT_S)
+        if session.outcome == "answered":
+            return not session.response.startswith(GATEWAY_ERRORS)
+        return False if session.outcome == "silent" else None

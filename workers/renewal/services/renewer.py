@@ -80,7 +80,7 @@ class ServiceRenewer:
         self._deployer = setup.build_deployer(node, directory, label, config, self._hooks)
         self._state = DeploymentRecord()
         self._status = read_status(directory, label)
-        self._backend = BackendWatch(config, self._status)
+        self._backend = BackendWatch(config, self._status, node.waiter)
         self.unsaved_report: DeploymentReport | None = None
         is_requested = self._status.request_id != request.request_id
         kind = Request.RENEW if request.renew else Request.ADD

@@ -45,11 +45,6 @@ class Response(NamedTuple):
         return self.is_http and self.text[9:].startswith(("2", "3", "401", "404", "405"))
 
     @property
-    def is_gateway_error(self) -> bool:
-        """Whether a proxy says that it cannot reach the application."""
-        return self.status in {"HTTP/1.1 502", "HTTP/1.1 504"}
-
-    @property
     def has_verdict(self) -> bool:
         """Whether the revocation check has refused the request."""
         header = f"\r\n{VERDICT_HEADER}: revoked\r\n".lower()
