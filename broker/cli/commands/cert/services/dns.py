@@ -40,7 +40,8 @@ def dns(ctx: CLIContext) -> None:
         ctx.screen.print_note("these are this host's services; for all, run this on the primary")
     ctx.screen.report_all(wildcards.list_problems(name for one in servers for name in one.names))
     records, unknown = _build_records(servers)
-    unannounced = _list_unannounced(ctx, servers, deployed)
+    holders = _find_unannounced(ctx, servers, deployed)
+    unannounced = sorted(holders)
     if ctx.json:
         names = [record._asdict() for record in records]
         payload = {"names": names, "records": dns_records.build_snippets(records)}
@@ -54,6 +55,16 @@ def dns(ctx: CLIContext) -> None:
         ctx.screen.print_note(f"no network address is known for {abbreviate_list(unknown)}")
     elif not (records or unannounced):
         ctx.screen.print_note("no service needs a DNS record")
+    _print_unannounced(ctx, holders)
+
+
+def _print_unannounced(ctx: CLIContext, holders: Mapping[str, str]) -> None:
+    for name in filter(holders.get, sorted(holders)):
+        ctx.screen.print_note(
+            f"{holders[name]} answers for {name}, and is not its service's host; rename that "
+            "machine, or the service"
+        )
+    unannounced = sorted(name for name in holders if not holders[name])
     if names_left := list(filter(is_announceable, unannounced)):
         ctx.screen.print_note(
             f"nothing is known to announce {', '.join(names_left)}; on the service's host, run: "
@@ -63,14 +74,25 @@ def dns(ctx: CLIContext) -> None:
         ctx.screen.print_note(f"nothing announces {', '.join(names_left)}: {SEVERAL_LABELS}")
 
 
-def _list_unannounced(
+def _find_unannounced(
     ctx: CLIContext, servers: list[service_dns.ServiceAddresses], deployed: list[Deployment]
-) -> list[str]:
-    """Return the `.local` names that no host reports, and that get no answer on this host's LAN."""
+) -> dict[str, str]:
+    """Return the `.local` names that do not lead to their service, with any other holder."""
+    reported = [one for entry in deployed for one in entry.local_names]
     names = {name for server in servers for name in server.names if name.endswith(SUFFIX)}
-    names -= {one.name for entry in deployed for one in entry.local_names if one.state != "probing"}
+    names -= {one.name for one in reported if one.state == "announced"}
+    holders = dict.fromkeys(names, "")
+    holders |= {one.name: one.address for one in reported if one.is_stranger and one.name in names}
     answers = local_names.ask(ctx.settings, sorted(filter(is_announceable, names))[:NAMES_MAX])
-    return sorted(names.difference(answers or ()))
+    expected = dict(service_dns.locate(servers)) if answers else {}
+    for name, answer in (answers or {}).items():
+        strangers = [str(address) for address in local_names.list_strangers(answer)]
+        own = set(expected.get(name, ()))
+        if strangers and own and own.isdisjoint(strangers) and not answer.is_marked:
+            holders[name] = strangers[0]
+        else:
+            del holders[name]
+    return holders
 
 
 def _build_records(

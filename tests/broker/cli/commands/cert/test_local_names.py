@@ -126,6 +126,14 @@ def test_revoked_service_is_not_told_to_announce_its_name(certmesh, member):
     assert certmesh(*DOCTOR).body["findings"] == []
 
 
+@pytest.mark.parametrize(("holder", "unannounced"), [(OTHER, [WIKI]), (HOST, [])])
+def test_cert_dns_lists_a_name_that_another_machine_has(certmesh, member, holder, unannounced):
+    member.holders[WIKI] = Answer({ip_address(holder)}, is_marked=False)
+    certmesh(*ADD)
+    assert certmesh("cert", "dns", "--json").body["unannounced"] == unannounced
+    assert (OTHER in certmesh("cert", "dns").err) == bool(unannounced)
+
+
 def test_name_of_an_appliance_is_never_announced(certmesh, member, monkeypatch):
     build = setup.build_deployer  # the node must not connect to these addresses
     monkeypatch.setattr(
