@@ -30,7 +30,6 @@ from broker.cli.terminal.progress import show_progress
 from broker.common.clock import boottime_ms
 from broker.common.duration import format_duration
 from broker.common.errors import ConflictError, InternalError, MeshError
-from broker.common.host.service_files import SERVICES_DIR
 from broker.common.runtime import restart_note
 from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.process_handle import ProcessHandle
@@ -236,22 +235,14 @@ def down(ctx: CLIContext) -> int:
         ctx.screen.line(f"node stopped in {format_duration((boottime_ms() - started_ms) / 1000)}")
         if successor:
             ctx.screen.print_note(f"{successor} will take over as primary")
-        if names := _list_announced(ctx):
+        from broker.cli.node import local_names  # noqa: PLC0415 (`up` is faster without)
+
+        if names := local_names.list_announced(ctx.paths, ctx.settings):
             ctx.screen.print_note(
                 f"while it is stopped, {abbreviate_list(names)} will not resolve; clients forget "
                 "a .local name within two minutes"
             )
     return Exit.OK
-
-
-def _list_announced(ctx: CLIContext) -> list[str]:
-    from broker.common.deploy import service  # noqa: PLC0415 (`up` is faster without)
-
-    if not ctx.settings.discovery.mdns:
-        return []
-    directory = ctx.paths.certificates / SERVICES_DIR
-    statuses = (service.read_status(directory, c.label) for c in service.list_configs(directory))
-    return sorted({name for status in statuses for name in status.announced})
 
 
 def stop_node(ctx: CLIContext) -> bool:

@@ -6,7 +6,7 @@ from ipaddress import ip_address, ip_network
 from typing import TYPE_CHECKING
 
 from broker.cli.node import supervisord_conf
-from broker.common.deploy.service import ServiceDescription, read_status
+from broker.common.deploy.service import ServiceDescription, list_configs, read_status
 from broker.common.display.name_resolution import NameResolution
 from broker.common.host import addresses, container, resolver, service_files
 from broker.common.mdns.messages import Address
@@ -53,6 +53,13 @@ def find_obstacle(paths: Paths) -> str:
     if supervisord_conf.lacks_program(paths, Service.ANNOUNCER):
         return f"{paths.supervisord} lacks the announcer"
     return ""
+
+
+def list_announced(paths: Paths, settings: Settings) -> list[str]:
+    """Return the names that stop resolving without this node."""
+    directory = paths.certificates / service_files.SERVICES_DIR
+    configs = list_configs(directory) if settings.discovery.mdns else []
+    return sorted({name for one in configs for name in read_status(directory, one.label).announced})
 
 
 def is_ended(paths: Paths, config: ServiceDescription) -> bool:

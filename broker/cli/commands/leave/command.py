@@ -16,7 +16,7 @@ from broker.cli.commands.cert.services import destination
 from broker.cli.commands.leave import cleanup as leave_cleanup
 from broker.cli.commands.up import stop_node
 from broker.cli.context import CLIContext
-from broker.cli.node import subprocesses
+from broker.cli.node import local_names, subprocesses
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.ssh import guard
 from broker.common import errors
@@ -63,6 +63,8 @@ def leave(ctx: CLIContext, *, force: bool) -> int:
             question = f"This ends the deployment of these services: {labels}. {question}"
         if labels := ", ".join(one.label for one in services if not one.source):
             question = f"This revokes the certificates of these services: {labels}. {question}"
+        if names := local_names.list_announced(ctx.paths, ctx.settings):
+            ctx.screen.print_note(f"once this host has left, {', '.join(names)} will not resolve")
         if ctx.settings.listen.check:
             text = "once this host has left, a proxy that asks its check refuses every request"
             ctx.screen.warn(ProblemCode.CHECK_DISABLED, text)
