@@ -477,10 +477,17 @@ def _suggest_service_remedy(
     if state != "waiting":
         return Action(renewal, host)
     if deployments.is_service_down(report):
-        advice = "start it, or look in its log if it is running; if its port has changed"
-        option = "--backend HOST:PORT" if report.is_backend_down else "--probe PORT"
-        return Action(f"{edit} {option}", host, advice)
+        return _suggest_start(host, report, edit)
     return Action("certmesh cert list", host)
+
+
+def _suggest_start(host: str, report: deployments.DeploymentReport, edit: str) -> Action:
+    if report.setup and report.setup.backend and not report.is_backend_down:
+        proxy = report.setup.container or " and ".join(report.setup.units)
+        return Action(edit, host, f"start the proxy {proxy}, or look in its log; to check the site")
+    advice = "start it, or look in its log if it is running; if its port has changed"
+    option = "--backend HOST:PORT" if report.is_backend_down else "--probe PORT"
+    return Action(f"{edit} {option}", host, advice)
 
 
 def _suggest_source_remedy(host: str, report: deployments.DeploymentReport, renewal: str) -> Action:

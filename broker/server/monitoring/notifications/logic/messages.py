@@ -201,8 +201,8 @@ TEXTS: Mapping[NoticeEvent, AlertText] = MappingProxyType(
             summary="{host} took the name {detail}",
             many="hosts took {count} names without an approval",
             impact="Clients that trust this CA accept a host under each name that it takes.",
-            hint="certmesh host show HOST lists the names; if you did not expect one: certmesh "
-            "host names HOST --remove-below DOMAIN, and certmesh cert revoke SERVICE@HOST",
+            hint="certmesh host show {host} lists the names; if you did not expect one: certmesh "
+            "host names {host} --remove-below DOMAIN, and certmesh cert revoke SERVICE@{host}",
         ),
         "problem.raised": AlertText(
             severity="warning",

@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from broker.wire.hosts.replacement import ServiceSetup
 from tests.support.mesh.deployment_reports import get_status, issue, report
 from tests.support.mesh.notification_helpers import (
     let_time_pass,
@@ -40,3 +41,13 @@ def test_stopped_backend_is_one_problem_that_alerts_after_the_grace_period(mesh)
     assert len(list_notified_events(mesh["atlas"])) == len(earlier) + 1
     report(mesh, served)
     assert list_problems(mesh) == []
+
+
+def test_stopped_proxy_of_a_written_site_is_named(mesh):
+    setup = ServiceSetup(container="docker:office-caddy-1", backend="wiki:3000")
+    report(mesh, served := issue(mesh))
+    stopped = replace(served, state="installed", verdict="waiting", step="probe", setup=setup)
+    report(mesh, replace(stopped, is_down=True, detail="the connection was refused"))
+    (problem,) = list_problems(mesh)
+    assert problem.action.command == "certmesh cert edit wiki"
+    assert "office-caddy-1" in problem.action.advice
