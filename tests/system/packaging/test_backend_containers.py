@@ -14,7 +14,8 @@ from tests.support.services.third_party_programs import find_program_or_skip_tes
 from tests.system.packaging import debian_host, engines, proxy_host
 from tests.system.packaging.application_site import ApplicationSite
 from tests.system.packaging.deployment_site import ROOT_PEM, WAIT_S
-from tests.system.packaging.proxy_host import CADDY_OPTIONS, ProxyHost
+from tests.system.packaging.lan import NETWORK
+from tests.system.packaging.proxy_host import CADDY_OPTIONS, OUTSIDER, ProxyHost
 
 pytestmark = [*needs_debian_host, pytest.mark.long]
 
@@ -81,6 +82,21 @@ def compose(host, proxy, arguments):
     host.run(f"cd /srv/{proxy}; docker compose {arguments} </dev/null")
 
 
+def count_reloads(host):
+    return host.run("cd /srv/caddy; docker compose logs proxy").stdout.count('"uri":"/load"')
+
+
+def check_hidden_clients(host, name):
+    """Docker runs without iptables here, so its own proxy relays every connection."""
+    edit = f"certmesh cert edit {name} --yes"
+    done = host.run(f"{edit} --network {NETWORK}.0/24", Exit.ATTENTION)
+    assert "is served" not in done.stdout
+    assert host.visit(f"https://{name}.local")[0] == 403
+    assert "sees all clients" not in host.run(f"{edit} --network any").stderr
+    assert host.run(f"{edit} --unset network").stderr.count("sees all clients") == 1
+    assert host.visit(f"https://{name}.local", f"--interface {OUTSIDER}") == (200, name)
+
+
 def list_served(host, names):
     return [name for name in names if host.visit(f"https://{name}.local") == (200, name)]
 
@@ -91,7 +107,9 @@ def test_each_application_takes_one_command_after_one_mount_and_include(host, pr
     add = "certmesh cert add {0} --container proxy --backend {0}:3000 --yes".format
     start_project(host, proxy)
     try:
-        lines = host.run(add(first), Exit.ATTENTION).stdout.splitlines()
+        done = host.run(add(first), Exit.ATTENTION)
+        assert "docker compose up -d --force-recreate proxy" in done.stderr
+        lines = done.stdout.splitlines()
         assert not host.has(f"/etc/certmesh-sites/{first}.json")
         start_project(host, proxy, lines[-1], yaml.safe_load("\n".join(lines[:-1]))["volumes"])
 
@@ -101,7 +119,10 @@ def test_each_application_takes_one_command_after_one_mount_and_include(host, pr
         assert host.visit(f"http://{first}.local", "-L") == (200, first)
         assert not host.ask(add(first))["changed"]
         assert not host.ask(host.ask(f"certmesh cert show {first}")["add_command"])["changed"]
+        if proxy == "caddy":  # one reload for the site, one as after a renewal, none for a repeat
+            assert count_reloads(host) == 2 * len(APPLICATIONS[proxy])
         assert host.ask(f"certmesh cert renew {first}")["renewed"]
+        check_hidden_clients(host, first)
 
         # The name of a stopped application does not resolve.
         compose(host, proxy, f"stop {first}")

@@ -23,8 +23,9 @@ class SiteResult(NamedTuple):
     """A site that has just been checked.
 
     Attributes:
-        remarks: Warnings about its application.
+        remarks: Warnings about its application or its networks.
         is_first: The service had no site before this command.
+        refuses_all: Its networks admit no client, for the reason in `remarks`.
     """
 
     urls: tuple[str, ...]
@@ -34,6 +35,7 @@ class SiteResult(NamedTuple):
     is_changed: bool
     remarks: tuple[str, ...] = ()
     is_first: bool = False
+    refuses_all: bool = False
 
 
 class ServiceChange(NamedTuple):

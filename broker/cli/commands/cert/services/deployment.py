@@ -157,7 +157,9 @@ def _print_outcome(
         schema = "cert-edit" if change.is_edit else "cert-add"
         ctx.screen.print_json_at_end(schema, payload | {"changed": changed, "changes": changes})
     else:
-        output.print_result(ctx, service, config, status, leaf, change, is_new=is_new)
+        output.print_result(
+            ctx, service, config, status, leaf, change, is_new=is_new, local_names=local_names
+        )
         for line in changes:
             ctx.screen.line(f"changed {line}")
         announcing.print_results(ctx, config, local_names)

@@ -3,6 +3,7 @@
 import shlex
 import sys
 from collections.abc import Iterable
+from urllib.parse import urlsplit
 
 from broker.cli.commands.cert.services import certs, changes, destination, presets
 from broker.cli.context import CLIContext
@@ -12,6 +13,7 @@ from broker.cli.service import unit_warnings
 from broker.cli.service.polkit import get_hook_user_name
 from broker.common.deploy.files import KEYSTORE, KEYSTORE_PASSWORD, TRUSTSTORE
 from broker.common.deploy.service import ServiceDescription, ServiceStatus
+from broker.common.display.name_resolution import NameResolution
 from broker.common.runtime.exit_codes import Exit
 from broker.common.settings.probe_target import choose_server_name, parse_tls_probe_target
 from broker.wire.certificates.deployments import DeploymentReport
@@ -36,9 +38,10 @@ def print_result(
     change: changes.ServiceChange,
     *,
     is_new: bool,
+    local_names: Iterable[NameResolution],
 ) -> None:
     if change.site:
-        _print_site(ctx, change.site)
+        print_site(ctx, change.site, local_names)
         return
     label = config.label
     names = ", ".join(leaf.names)
@@ -78,9 +81,21 @@ def print_result(
         ctx.screen.print_note(f"to check that the service really serves it: {command}")
 
 
-def _print_site(ctx: CLIContext, site: changes.SiteResult) -> None:
-    verb = "is" if len(site.urls) == 1 else "are"
-    ctx.screen.line(f"{', '.join(site.urls)} {verb} served by {site.proxy}, from {site.backend}")
+def print_site(
+    ctx: CLIContext, site: changes.SiteResult, local_names: Iterable[NameResolution]
+) -> None:
+    """Call a URL served only if nothing is known to keep every client from it."""
+    written = f"the site is written for {site.proxy}, but"
+    if site.refuses_all:
+        ctx.screen.line(f"{written} it refuses every client")
+        return
+    astray = {one.name: one for one in local_names if one.state in {"elsewhere", "unresolved"}}
+    if urls := [url for url in site.urls if urlsplit(url).hostname not in astray]:
+        verb = "is" if len(urls) == 1 else "are"
+        ctx.screen.line(f"{', '.join(urls)} {verb} served by {site.proxy}, from {site.backend}")
+    for url in site.urls:
+        if result := astray.get(urlsplit(url).hostname or ""):
+            ctx.screen.line(f"{written} {result.name} {result.label[0]}")
 
 
 def describe_site(site: changes.SiteResult) -> dict[str, object]:
@@ -100,7 +115,7 @@ def print_site_problems(
         ctx.screen.warn(ProblemCode.SERVICE_PROBLEM, warning, service.label)
     if not problem and (remark := read_last_deployment_result(service.path).detail):
         ctx.screen.print_note(remark)
-    return Exit.ATTENTION if problem else Exit.OK
+    return Exit.ATTENTION if problem or site.refuses_all else Exit.OK
 
 
 def print_names_without_site(

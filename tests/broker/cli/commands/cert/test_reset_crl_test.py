@@ -74,5 +74,6 @@ def test_probe_is_advised_unless_it_was_declined(arguments, is_edit, notes):
             MagicMock(),
             ServiceChange(is_edit=is_edit),
             is_new=True,
+            local_names=(),
         )
     assert ctx.screen.print_note.call_count == notes

@@ -6,13 +6,19 @@ import ssl
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import closing, suppress
 from http import HTTPStatus
+from ipaddress import IPv4Address
 from typing import NamedTuple
 
 from typing_extensions import override
 
 from broker.cli.commands.cert.services.sites.configuration import Route
 from broker.cli.commands.cert.services.sites.process import Proxy
-from broker.cli.commands.cert.services.sites.templates import STATUS_HEADER, STRAY
+from broker.cli.commands.cert.services.sites.templates import (
+    CLIENT_HEADER,
+    STATUS_HEADER,
+    STATUS_PATH,
+    STRAY,
+)
 from broker.common.host import addresses, listeners
 from broker.common.settings.advertised_addresses import join_host_port
 
@@ -41,13 +47,17 @@ class Question(NamedTuple):
 
 
 class Answer(NamedTuple):
-    """`certificate` says whom a certificate is for and from, so that a renewal changes nothing."""
+    """`certificate` says whom a certificate is for and from, so that a renewal changes nothing.
+
+    `relay` is the address that a site saw, if the request reached it on another connection.
+    """
 
     is_open: bool = False
     certificate: str = ""
     status: int = 0
     revision: str = ""
     has_timed_out: bool = False
+    relay: IPv4Address | None = None
 
     @override
     def __str__(self) -> str:
@@ -131,6 +141,28 @@ def list_differences(
     }
 
 
+def find_relay(proxy: Proxy, name: str) -> IPv4Address | None:
+    """Return the one address that a container's proxy sees for all clients, if that is evident.
+
+    Docker relays loopback and IPv6 even where it leaves the LAN's IPv4 clients their addresses.
+    """
+    if not proxy.has_own_network:
+        return None
+    route = Route(name, proxy.find_public_port(), is_tls=True)
+    own = [address for address in addresses.detect_addresses() if ":" not in address]
+    relays = (_ask(Question(address, route, STATUS_PATH)).relay for address in own[:ADDRESSES_MAX])
+    return next(filter(None, relays), None)
+
+
+def _read_relay(seen: str, source: tuple[str, int]) -> IPv4Address | None:
+    """A firewall may masquerade only this host's own requests, but then it keeps their port."""
+    address, _, port = seen.partition(" ")
+    with suppress(ValueError):
+        if address != source[0] and int(port) != source[1]:
+            return IPv4Address(address)
+    return None
+
+
 def describe_certificate(der: bytes) -> str:
     from cryptography import x509  # noqa: PLC0415 (slow import)
 
@@ -152,6 +184,7 @@ def _ask(question: Question) -> Answer:
     with closing(http.client.HTTPConnection(question.address, port, TIMEOUT_S)) as connection:
         try:
             connection.sock = socket.create_connection((question.address, port), TIMEOUT_S)
+            source = connection.sock.getsockname()
             answer = Answer(is_open=True)
             if is_tls:
                 context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -164,7 +197,8 @@ def _ask(question: Question) -> Answer:
                 connection.request("HEAD", question.path, headers={"Host": name} if name else {})
                 with connection.getresponse() as response:
                     revision = response.getheader(STATUS_HEADER, "")
-                    return answer._replace(status=response.status, revision=revision)
+                    relay = _read_relay(response.getheader(CLIENT_HEADER, ""), source)
+                    return answer._replace(status=response.status, revision=revision, relay=relay)
         except OSError as error:
             return answer._replace(has_timed_out=isinstance(error, TimeoutError))
     return answer

@@ -1,8 +1,12 @@
 """What `cert add --backend` tells the user before it changes anything."""
 
 import json
+import shlex
 from http import HTTPStatus
+from ipaddress import ip_network
+from pathlib import Path
 
+from broker.cli.commands.cert.services.changes import SiteResult
 from broker.cli.commands.cert.services.container import SELINUX
 from broker.cli.commands.cert.services.sites import answers, nginx, options, templates
 from broker.cli.commands.cert.services.sites.configuration import Configuration, Route
@@ -42,8 +46,8 @@ def list_missing_setup(current: Configuration) -> str:
 def print_setup(ctx: CLIContext, proxy: Proxy, label: str, lines: str, *, dry_run: bool) -> int:
     ctx.screen.warn(
         ProblemCode.SERVICE_FILES_UNREADABLE,
-        f"{proxy.title} needs these lines once, for all its sites. Add them, recreate the "
-        "container, and repeat this command; nothing was changed",
+        f"{proxy.title} needs these lines once, for all its sites. Add them, "
+        f"{_describe_recreation(proxy)}, and repeat this command; nothing was changed",
         label,
     )
     if ctx.json:
@@ -52,6 +56,14 @@ def print_setup(ctx: CLIContext, proxy: Proxy, label: str, lines: str, *, dry_ru
     else:
         ctx.screen.verbatim.print_multiline(lines)
     return Exit.ATTENTION
+
+
+def _describe_recreation(proxy: Proxy) -> str:
+    """A plain `up` leaves a container with the old version of a file that is mounted singly."""
+    if proxy.container is None or not (service := proxy.container.compose_service):
+        return "recreate the container"
+    words = (Path(proxy.engine).name, "compose", "up", "-d", "--force-recreate", service)
+    return f"run {shlex.join(words)} in its project's directory"
 
 
 def print_dry_run(ctx: CLIContext, plan: Plan, remark: str) -> int:
@@ -109,6 +121,23 @@ def _find_other_listener(proxy: Proxy, backend: str) -> str:
         listeners.list_addresses(port) if is_loopback(host) and not proxy.has_own_network else []
     )
     return next((join_host_port(str(one), port) for one in bound if not one.is_loopback), "")
+
+
+def add_relay_remark(
+    ctx: CLIContext, proxy: Proxy, site: SiteRecord, admitted: tuple[str, ...], result: SiteResult
+) -> SiteResult:
+    """Say so if the site cannot tell its clients apart, and so admits all of them or none."""
+    if not admitted or (relay := answers.find_relay(proxy, site.names[0])) is None:
+        return result
+    is_refused = not any(relay in ip_network(network) for network in admitted)
+    effect = "refuses every client" if is_refused else "admits every client, from any network"
+    remark = (
+        f"{proxy.title} sees all clients as {relay}, because {Path(proxy.engine).name} relays its "
+        f"port, so the site {effect}; let a rootful engine manage the firewall, or give the "
+        "container the host's network; to admit everyone on purpose, run: sudo "
+        + ctx.format_command(f"cert edit {site.label} --network any")
+    )
+    return result._replace(remarks=(*result.remarks, remark), refuses_all=is_refused)
 
 
 def list_remarks(proxy: Proxy, site: SiteRecord) -> tuple[str, ...]:

@@ -21,7 +21,7 @@ from broker.cli.service.unit import is_systemd_running
 from broker.common.deploy import container_lookup, containers, programs, units
 from broker.common.deploy.containers import Container
 from broker.common.errors import ConflictError, NotFoundError
-from broker.common.host import tools
+from broker.common.host import listeners, tools
 
 KINDS = ("nginx", "caddy")
 TIMEOUT_S = 60
@@ -183,6 +183,12 @@ def build_stopped_error(kind: str, container: str) -> ConflictError:
                 f"{kind} is not running, and {other} has port 443; nothing was changed",
                 hint=f"use cert add with --for {other}, or stop {other} and start {kind}",
             )
+    if not container and listeners.list_addresses(HTTPS_PORT):
+        return ConflictError(
+            f"{kind} is not running, and another program has port 443; nothing was changed",
+            hint="if that is a proxy in a container, use cert add with --container NAME; "
+            f"otherwise find it with sudo ss -ltnp sport = 443, and free the port for {kind}",
+        )
     return ConflictError(
         f"{name} is not running, so a site cannot be checked; nothing was changed",
         hint=f"{start}, and repeat this command",

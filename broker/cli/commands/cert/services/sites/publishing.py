@@ -232,7 +232,7 @@ def _write_site(
         elif plan.new != plan.old:
             site_records.save(plan.new)
         port = templates.format_port(proxy.find_public_port())
-        return SiteResult(
+        result = SiteResult(
             urls=tuple(f"https://{name}{port}" for name in names),
             proxy=proxy.title,
             backend=config.backend,
@@ -240,6 +240,7 @@ def _write_site(
             is_changed=is_changed,
             remarks=messages.list_remarks(proxy, plan.new),
         )
+        return messages.add_relay_remark(ctx, proxy, plan.new, admitted, result)
 
 
 def _take_back(ctx: CLIContext, service: ServiceFiles) -> None:

@@ -12,6 +12,8 @@ from typing import NamedTuple
 
 STATUS_PATH = "/.certmesh-site"
 STATUS_HEADER = "Certmesh-Site"
+CLIENT_HEADER = "Certmesh-Client"
+"""The address and port from which the proxy got a request for `STATUS_PATH`."""
 STRAY = "other-name"
 """The header's value where nginx has given a site a request for a name that is not its own."""
 HTTP_PORT = 80
@@ -64,6 +66,7 @@ $upstream
     }
     location = $status_path {
         add_header $header $revision always;
+        add_header $client_header "$$remote_addr $$remote_port" always;
         return 204;
     }
     location @certmesh_refused {
@@ -96,6 +99,7 @@ $bind
 	tls $place/fullchain.pem $place/key.pem
 	route {
 		header $status_path $header $revision
+		header $status_path $client_header "{remote_host} {remote_port}"
 		respond $status_path 204
 $access
 		handle {
@@ -194,6 +198,7 @@ def _fill_in(template: str, site: Site, **values: str) -> str:
         port=format_port(site.public_port),
         status_path=STATUS_PATH,
         header=STATUS_HEADER,
+        client_header=CLIENT_HEADER,
         revision=_REVISION,
     )
     return _add_revision(re.sub(r"\n+", "\n", text))
