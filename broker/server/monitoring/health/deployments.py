@@ -461,11 +461,7 @@ def _suggest_service_remedy(
         return Action(f"{edit} --container {shlex.quote(report.successor)}", host)
     if state == "expired" or report.has_source_fault:
         return _suggest_source_remedy(host, report, renewal)
-    has_site = report.setup is not None and bool(report.setup.backend)
-    if (is_new or has_site) and report.step == "probe":
-        advice = "configure and reload the server; to see what it lacks"
-        if has_site:
-            advice = "start the proxy if it is stopped; to write its site again"
+    if advice := _advise_on_configuration(report, is_new=is_new):
         return Action(edit, host, advice)
     if report.fails_crl_test:
         return Action(advice=_suggest_crl_remedy(host, report, edit))
@@ -477,17 +473,22 @@ def _suggest_service_remedy(
     if state != "waiting":
         return Action(renewal, host)
     if deployments.is_service_down(report):
-        return _suggest_start(host, report, edit)
+        advice = "start it, or look in its log if it is running; if its port has changed"
+        option = "--backend HOST:PORT" if report.is_backend_down else "--probe PORT"
+        return Action(f"{edit} {option}", host, advice)
     return Action("certmesh cert list", host)
 
 
-def _suggest_start(host: str, report: deployments.DeploymentReport, edit: str) -> Action:
-    if report.setup and report.setup.backend and not report.is_backend_down:
-        proxy = report.setup.container or " and ".join(report.setup.units)
-        return Action(edit, host, f"start the proxy {proxy}, or look in its log; to check the site")
-    advice = "start it, or look in its log if it is running; if its port has changed"
-    option = "--backend HOST:PORT" if report.is_backend_down else "--probe PORT"
-    return Action(f"{edit} {option}", host, advice)
+def _advise_on_configuration(report: deployments.DeploymentReport, *, is_new: bool) -> str:
+    """Return the advice for a fault that `cert edit` explains or repairs, or ""."""
+    setup = report.setup
+    is_proxy_down = report.is_down and not report.is_backend_down
+    if setup and setup.backend and (report.step == "probe" or is_proxy_down):
+        proxy = setup.container or " and ".join(setup.units)
+        return f"start the proxy {proxy} if it is stopped; to write its site again"
+    if is_new and report.step == "probe":
+        return "configure and reload the server; to see what it lacks"
+    return ""
 
 
 def _suggest_source_remedy(host: str, report: deployments.DeploymentReport, renewal: str) -> Action:
