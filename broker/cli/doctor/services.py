@@ -166,9 +166,9 @@ def _check_addresses(node: DoctorContext, sites: list[site_records.SiteRecord]) 
     for site in {one.container: one for one in sites if one.proxy == "nginx" and one.text}.values():
         if stale := node.find_stale_sites(site):
             detail = (
-                f"an address that your own nginx sites no longer have is still in "
-                f"{', '.join(one.file for one in stale)}, so nginx may misdirect their clients or "
-                "fail to start"
+                "your own nginx sites listen at other addresses than "
+                f"{', '.join(one.file for one in stale)}, so nginx may misdirect clients or fail "
+                "to start"
             )
             edit = node.format_command(f"cert edit {site.label}")
             findings.append(Finding("sites", "fail", detail, f"sudo {edit}"))

@@ -313,6 +313,13 @@ def test_address_stays_while_the_user_has_it_or_no_other(monkeypatch, sites, lis
     assert check_sites(monkeypatch, sites) == []
 
 
+def test_address_that_the_user_added_is_copied_to_all_sites(monkeypatch, sites):
+    write_users_site(sites, "listen 10.0.0.3:443 ssl; listen 10.0.0.4:443 ssl; listen 10.0.0.3:80;")
+    assert check_sites(monkeypatch, sites) == [("fail", "sudo cert edit wiki")]
+    corrected = stale_addresses.find(sites[0]).values()
+    assert ["listen 10.0.0.4:443 ssl;" in text for text in corrected] == [True, True]
+
+
 def test_address_in_an_edited_site_is_left_to_the_user(sites):
     write_users_site(sites, "listen 443 ssl;")
     Path(sites[0].file).write_text(f"{sites[0].text}# mine")

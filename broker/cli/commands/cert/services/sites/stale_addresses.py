@@ -1,7 +1,8 @@
-"""Find and correct the nginx sites that name an address which the user's sites have given up.
+"""Find and correct the nginx sites whose addresses are no longer those of the user's sites.
 
-Such a site takes all of that address's clients, or keeps nginx from starting once the host has lost
-the address. The sites change together, because one that is left would take the others' clients.
+A site that names a former address takes all of its clients, or keeps nginx from starting once the
+host has lost it. One that lacks a new address loses its clients there. The sites change together,
+because one that is left would take the others' clients.
 Answers are not compared, since the user's sites are meant to get theirs back. Call this as root.
 """
 
@@ -33,8 +34,7 @@ def find(site: SiteRecord) -> dict[SiteRecord, str]:
     peers = [
         one
         for one in site_records.list_all()
-        if (one.proxy, one.container) == ("nginx", site.container)
-        and any(map(nginx.has_address, templates.read_endpoints(one.text)))
+        if (one.proxy, one.container) == ("nginx", site.container) and one.text
     ]
     if site.proxy != "nginx" or not peers or not (files := _read_files(site)):
         return {}
@@ -48,7 +48,10 @@ def find(site: SiteRecord) -> dict[SiteRecord, str]:
             continue
         text = templates.replace_endpoints(one.text, https, http)
         dropped = templates.read_endpoints(one.text) - templates.read_endpoints(text)
-        if not (dropped := dropped & templates.read_endpoints(files[path])):
+        present = templates.read_endpoints(files[path])
+        dropped &= present
+        lacks_address = any(map(nginx.has_address, set(https) - present)) and not one.is_edited()
+        if not (dropped or lacks_address):
             continue
         if one.is_edited():
             raise ConflictError(
