@@ -13,6 +13,8 @@ SERVICE_PREFIX = "service:"
 """Devices and services use the events of hosts, and differ from them by the alert's subject."""
 SOURCE_STEP = 1
 """Marks a service's alert whose cause is in the files that another program renews."""
+BACKEND_STEP = 2
+"""Marks a service's alert that is about the application behind its proxy."""
 
 Outcome = Literal["open", "fixed", "obsolete"]
 """What has become of an alert. It is obsolete if its subject is gone or has another alert now."""

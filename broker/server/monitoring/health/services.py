@@ -18,6 +18,7 @@ from broker.server.engine.peers.released_services import REVOKED_DELAY_S
 from broker.server.monitoring.health import hosts, service_grace
 from broker.server.monitoring.health.deployments import get_ssh_problem, list_services
 from broker.server.monitoring.health.finding import (
+    BACKEND_STEP,
     SERVICE_PREFIX,
     SOURCE_STEP,
     Finding,
@@ -111,7 +112,12 @@ def _alert(
     about = format_service_subject(member_id, entry.name)
     if report.has_source_fault:
         return tuple(Notice(e, about, entry.host, entry.detail, SOURCE_STEP) for e in events)
-    return tuple(Notice(event, about, entry.host, detail) for event in events)
+    step = _choose_step(entry, report)
+    return tuple(Notice(event, about, entry.host, detail, step) for event in events)
+
+
+def _choose_step(entry: Deployment, report: DeploymentReport) -> int:
+    return BACKEND_STEP if report.is_backend_down and entry.state == "waiting" else 0
 
 
 def _describe_outage(report: DeploymentReport, failure: str) -> str:

@@ -124,9 +124,10 @@ def _queue_alerts_of_event_type(
     if not waiting:
         return
     rows = [Alert(*row) for row in ledger.list_unsent_alerts(event, SUMMARY_ROWS_MAX)]
-    groups: dict[frozenset[str], list[Alert]] = {}
+    groups: dict[tuple[frozenset[str], int], list[Alert]] = {}
     for alert in rows:
-        groups.setdefault(find_siblings(notifications.node, alert.about), []).append(alert)
+        siblings = find_siblings(notifications.node, alert.about)
+        groups.setdefault((siblings, alert.step), []).append(alert)  # the step chooses the text
     causes = len(groups) if waiting <= SUMMARY_ROWS_MAX else waiting
     previous = cursor.windows.get(event, delivery.NotificationRateLimitWindow())
     window, singles, send_summary = previous.apply_rate_limit(causes, now_ms)

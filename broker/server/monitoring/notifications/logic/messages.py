@@ -6,7 +6,12 @@ from types import MappingProxyType
 import msgspec
 from msgspec.structs import replace
 
-from broker.server.monitoring.health.finding import DEVICE_PREFIX, SERVICE_PREFIX, SOURCE_STEP
+from broker.server.monitoring.health.finding import (
+    BACKEND_STEP,
+    DEVICE_PREFIX,
+    SERVICE_PREFIX,
+    SOURCE_STEP,
+)
 from broker.server.monitoring.notifications.logic import alerts
 from broker.wire.monitoring.notifications import NoticeEvent, Severity
 
@@ -273,6 +278,11 @@ def _get_service_text(alert: alerts.Alert) -> AlertText:
         impact = "The current certificate works until it expires. Another program renews it."
         text = replace(text, impact=impact)
     one, several = SERVICE_SUMMARIES[alert.event]
+    if alert.event == "served.mismatch" and alert.step == BACKEND_STEP:
+        text = replace(text, impact="Visitors get an error page. The certificate is not affected.")
+        one = "the application of service {service} on {host} does not answer"
+        several = "the applications of services on {host} do not answer: {service}"
+        hint = "start it on {host}, or look in its log"
     return replace(text, summary=several if "," in alert.about else one, hint=hint)
 
 

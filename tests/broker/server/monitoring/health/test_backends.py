@@ -7,6 +7,7 @@ from broker.wire.hosts.replacement import ServiceSetup
 from tests.support.mesh.deployment_reports import get_status, issue, report
 from tests.support.mesh.notification_helpers import (
     let_time_pass,
+    list_notifications,
     list_notified_events,
     mesh_with_notifications,
 )
@@ -39,6 +40,7 @@ def test_stopped_backend_is_one_problem_that_alerts_after_the_grace_period(mesh)
 
     let_time_pass(mesh, 900)
     assert len(list_notified_events(mesh["atlas"])) == len(earlier) + 1
+    assert "application" in list_notifications(mesh["atlas"])[-1].summary
     report(mesh, served)
     assert list_problems(mesh) == []
 
