@@ -88,7 +88,8 @@ class NewMesh(msgspec.Struct, frozen=True):
             command, signed_file = self.sign
             yield command, "on the machine with the root key"
             yield ctx.format_command(f"ca install {signed_file}"), ""
-        yield ctx.format_command("trust page --enable"), "offers the root to your devices"
+        else:
+            yield ctx.format_command("trust page --enable"), "offers the root to your devices"
 
     def _iter_ca_rows(self, ctx: CLIContext) -> Rows:
         yield "CA", f"sha256 {group_digits(self.created.pin)}"
