@@ -95,6 +95,7 @@ def revocations(real_mesh, certmesh, tmp_path):
     for command in (
         "cert grant db --to atlas --name db.home.arpa --name sql.home.arpa --name pg.home.arpa",
         f"dashboard grant carol -o {tmp_path / 'carol.p12'}",
+        "host names cedar --below apps.home.arpa",
         "invite create oak",
         "invite create web-* --uses 2",
         "token create ci",
@@ -121,6 +122,7 @@ def revocations(real_mesh, certmesh, tmp_path):
         "POST /v1/ssh/revoke": [("", {"label": "bob"})],
         "POST /v1/ssh/revoke-ca": [("", {"current": True})],
         "DELETE /v1/tokens/{name}": [("ci", {})],
+        "POST /v1/members/{host}/domains": [("cedar", {"remove_below": ["apps.home.arpa"]})],
         "POST /v1/members/{host}/revoke": [("cedar", {})],
         "DELETE /v1/standbys/{host}": [("birch", {})],
     }

@@ -287,7 +287,7 @@ def test_shutdown_stops_servers_first_and_broker_and_watchdog_last(
     stopped = re.findall(r"stopped: (\S+) \(", text)
     assert set(stopped[:3]) == {"acme", "gateway", "console"}
     assert stopped[-2:] == ["broker", "watchdog"]
-    assert len(stopped) == 14
+    assert len(stopped) == 15
     assert "worker.killed" not in supervised_node.log()
     with pytest.raises(Exception, match="supervisord"):
         supervised_node.client.list_processes()
