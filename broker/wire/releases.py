@@ -5,7 +5,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-CURRENT = "0.6.0"
+CURRENT = "0.7.0"
 """The release of this code. The installed package may be a newer one, until the node restarts."""
 
 Release = Annotated[str, Meta(max_length=32, pattern=r"\A[0-9A-Za-z.+-]*\Z")]

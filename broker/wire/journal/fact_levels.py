@@ -26,6 +26,8 @@ OWNERS_LEVEL = 6
 """The release that added owners, replaced kits and members' copies of the backup."""
 REPORTERS_LEVEL = 7
 """The release that added reporters and the renewal of a service from the dashboard."""
+SITE_LISTS_LEVEL = 8
+"""The release that added the sites' lists, hosts' domains and the owner in an invite."""
 CURRENT_LEVEL = 8
 """The level that this code reports. Closing it does not raise it; the next new record does."""
 
@@ -60,6 +62,9 @@ _RELEASED_TAGS = {
     ROOT_KEY_LEVEL: "ca.root_key_declined ca.root_key_shared member.duties_changed",
     OWNERS_LEVEL: "access.ended access.owner_set backup.copies_set ca.kit_replaced",
     REPORTERS_LEVEL: "notify.reporters_set notify.targets_lent service.renewal_requested",
+    SITE_LISTS_LEVEL: """
+        domain.granted domain.name_taken grant.withdrawn site.granted site.list_created
+    """,
 }
 _TAG_LEVELS = {tag: level for level, tags in _RELEASED_TAGS.items() for tag in tags.split()}
 OPEN_LEVEL = max(_RELEASED_TAGS) + 1
@@ -67,8 +72,12 @@ OPEN_LEVEL = max(_RELEASED_TAGS) + 1
 FIELD_LEVELS: dict[str, dict[str, int]] = {
     "mesh.created": {"crl_url": SSH_LEVEL, "host_domain": LOGIN_LEVEL},
     "policy.changed": {"crl_url": SSH_LEVEL, "host_domain": LOGIN_LEVEL},
-    "invite.created": {"parent": LOGIN_LEVEL, "person": CURRENT_LEVEL, "below": CURRENT_LEVEL},
-    "invite.reusable_created": {"person": CURRENT_LEVEL},
+    "invite.created": {
+        "parent": LOGIN_LEVEL,
+        "person": SITE_LISTS_LEVEL,
+        "below": SITE_LISTS_LEVEL,
+    },
+    "invite.reusable_created": {"person": SITE_LISTS_LEVEL},
     "guest.probes_changed": {"has_new_schemes": LOGIN_LEVEL},
     "guest.created": {"shared": ROOT_KEY_LEVEL, "has_host_in_label": ROOT_KEY_LEVEL},
     "guest.changed": {"shared": ROOT_KEY_LEVEL},

@@ -15,10 +15,7 @@ PINS = tomllib.loads((ROOT / "tests/broker/wire/fact_levels.toml").read_text())
 CLOSED = {int(level): records for level, records in PINS["levels"].items()}
 RECORDS = {str(kind.__struct_config__.tag): kind for kind in get_args(AnyFact)}
 
-IGNORABLE_FIELDS: dict[str, set[str]] = {
-    "access.owner_set": {"by_admin", "confirmed_serials"},
-    "guest.certified": {"by_admin"},
-}
+IGNORABLE_FIELDS: dict[str, set[str]] = {}
 """By tag, the unreleased fields that an older standby may ignore. A release pins and empties it."""
 
 

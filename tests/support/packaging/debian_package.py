@@ -24,10 +24,10 @@ needs_debian_host = [
 ]
 """The `pytestmark` of a module that installs the package."""
 POLKIT = Path("/usr/lib/polkit-1/polkitd")
-LAST_RELEASE = "4bd7888"
+LAST_RELEASE = "3490177"
 _BUILD_RELEASE = """
 from tests.support.packaging.debian_package import build_package
-open("release.deb", "wb").write(build_package("0.5.0"))
+open("release.deb", "wb").write(build_package("0.6.0"))
 """
 
 

@@ -19,7 +19,7 @@ from tests.support.polling import eventually
 from tests.support.ports import reserve_ports
 
 pytestmark = [pytest.mark.long, pytest.mark.faults, pytest.mark.mesh, pytest.mark.timeout(900)]
-RELEASE_WITHOUT_REPORTS, LAST_RELEASE = "5d16d45", "4bd7888"
+RELEASE_WITHOUT_REPORTS = "5d16d45"
 RELEASE_WITHOUT_SHARING = "72c9a09"
 FIRST_PORT, WAIT_S = reserve_ports(), 120
 CHANGES = (
@@ -72,7 +72,7 @@ def list_gaps(runner: RunbookRunner) -> dict[str, str]:
 
 
 @pytest.mark.journey
-@pytest.mark.parametrize("commit", [RELEASE_WITHOUT_REPORTS, "fec897e", LAST_RELEASE, "3490177"])
+@pytest.mark.parametrize("commit", [RELEASE_WITHOUT_REPORTS, "fec897e", "4bd7888", "3490177"])
 def test_forwarded_requests_keep_their_released_encoding(tmp_path, commit) -> None:
     """List a new field of such a request in `codec._ADDED_FIELDS`."""
     release = export_release(commit, tmp_path / "release")

@@ -183,10 +183,10 @@ def test_audit_only_record_types_require_only_the_base_fact_level() -> None:
     assert set(map(fact_levels.get_level_for_tag, tags)) == {BASE_LEVEL}
 
 
-def test_standby_of_the_last_release_holds_back_only_unreleased_records(
-    mesh: InProcessMesh,
+@pytest.mark.parametrize("last_level", [fact_levels.OPEN_LEVEL - 2, fact_levels.OPEN_LEVEL - 1])
+def test_standby_of_a_recent_release_holds_back_only_newer_records(
+    mesh: InProcessMesh, last_level: int
 ) -> None:
-    last_level = fact_levels.OPEN_LEVEL - 1
     mesh.levels.update(birch=last_level, cedar=last_level)
     mesh.run(1_000)
     node = mesh["atlas"].broker.subsystems.node
