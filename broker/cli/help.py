@@ -239,8 +239,8 @@ def write_subcommands(
     advanced = ADVANCED.get(get_command_words(ctx), "").split()
     rows = [
         ((name, _get_first_sentence(command.help or "")), name in advanced)
-        for name, command in group.commands.items()
-        if not command.hidden
+        for name in group.list_commands(ctx)
+        if (command := group.get_command(ctx, name)) and not command.hidden
     ]
     _write_sections(formatter, "Commands", rows)
 

@@ -1,4 +1,4 @@
-"""A click group that imports a command's module only when the command is used.
+"""Import a command's module only when the command is used.
 
 `certmesh --help` needs only names and summaries, and importing every command would take several
 times its 100 ms budget. A test checks that the static summaries match the commands' help.
@@ -13,6 +13,13 @@ from click.shell_completion import CompletionItem
 
 from broker.cli.help import build_unknown_command_error
 from broker.common.display import renamed_commands
+
+
+def import_command(path: str) -> click.Command:
+    """Import the command at a `module:attribute` path."""
+    module, _, attribute = path.partition(":")
+    command: click.Command = getattr(importlib.import_module(module), attribute)
+    return command
 
 
 class LazyGroup(click.Group):
@@ -33,9 +40,7 @@ class LazyGroup(click.Group):
         cmd_name = renamed_commands.CURRENT_NAMES.get(cmd_name, cmd_name)
         if cmd_name not in self.lazy:
             return super().get_command(ctx, cmd_name)
-        module, _, attribute = self.lazy[cmd_name][0].partition(":")
-        command: click.Command = getattr(importlib.import_module(module), attribute)
-        return command
+        return import_command(self.lazy[cmd_name][0])
 
     def resolve_command(  # type: ignore[explicit-override]  # typing.override is 3.12
         self, ctx: click.Context, args: list[str]

@@ -16,6 +16,7 @@ from broker.cli.help import (
     write_options,
     write_subcommands,
 )
+from broker.cli.lazy import import_command
 from broker.cli.node import privileges
 from broker.cli.terminal.exit_status import print_error_and_get_exit_status
 from broker.cli.terminal.progress import QUIET
@@ -280,14 +281,28 @@ class CommandWithGlobalOptions(click.Command):
 
 
 class CommandGroup(click.Group):
-    """A group of subcommands, as in `certmesh host list`."""
+    """A group of subcommands, as in `certmesh host list`.
+
+    Args:
+        lazy: The `module:attribute` path of each subcommand that is imported on first use.
+    """
 
     command_class = CommandWithGlobalOptions
+
+    def __init__(self, *args: Any, lazy: Mapping[str, str] | None = None, **extra: Any) -> None:
+        super().__init__(*args, **extra)
+        self._lazy = lazy or {}
 
     def list_commands(self, ctx: click.Context) -> list[str]:  # type: ignore[explicit-override]  # typing.override is 3.12
         """Return the subcommands in definition order, which follows the order of typical use."""
         del ctx
-        return list(self.commands)
+        return [*self._lazy, *self.commands]
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:  # type: ignore[explicit-override]  # typing.override is 3.12
+        """Return one subcommand, importing it if necessary."""
+        if cmd_name in self._lazy:
+            return import_command(self._lazy[cmd_name])
+        return super().get_command(ctx, cmd_name)
 
     def get_params(self, ctx: click.Context) -> list[click.Parameter]:  # type: ignore[explicit-override]  # typing.override is 3.12
         """Return the group's options and the global options."""

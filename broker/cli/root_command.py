@@ -26,7 +26,7 @@ _COMMANDS_BY_TASK = {
     },
     "Services, devices and people": {
         "cert": (
-            "cert.command:cert",
+            "cert:cert",
             "Give services certificates, and keep them deployed.",
         ),
         "device": ("device.command:guest", "Manage certificates for devices and ACME clients."),

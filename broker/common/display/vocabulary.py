@@ -166,3 +166,7 @@ def get_state(table: Table, word: str) -> str:
 
 def format_deployment(state: str) -> str:
     return get_word(DEPLOYMENTS, state)
+
+
+def format_renewal_method(method: str) -> str:
+    return {"acme": "ACME", "node": "host"}.get(method, method or "-")

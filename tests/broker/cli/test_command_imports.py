@@ -9,6 +9,7 @@ import pytest
 
 from broker.wire.certificates.guests import GuestsView
 from broker.wire.certificates.inventory import CertificatesView
+from broker.wire.console_api import CertificateView
 from broker.wire.hosts.approval import ApprovalListView
 from broker.wire.hosts.roster import MembersView
 from tests.support.cli.fake_console import FakeConsole
@@ -75,6 +76,25 @@ def test_command_imports_only_its_allowed_packages(
     modules = list_imported_modules("--home", str(home), *command.split())
     packages = {name.partition(".")[0] for name in drop_quick_standard_modules(modules)}
     assert packages - ALLOWED_PACKAGES[command] == set(), "import it in the function that needs it"
+
+
+@pytest.mark.parametrize(
+    ("subcommand", "expected"),
+    [
+        ("list", {"inventory", "services", "services.certs"}),
+        ("show", {"command", "services", "services.certs", "services.site_rows"}),
+    ],
+)
+def test_cert_subcommand_does_not_import_the_others(
+    subcommand: str, expected: set[str], console: FakeConsole, home: Path
+) -> None:
+    view = CertificateView("nas", True, "0a", 1, 2**32, 2**32, "served", "0a", (), "", {})
+    console.answer("GET", "/v1/certificate", view)
+    modules = list_imported_modules("--home", str(home), "cert", subcommand)
+    package = "broker.cli.commands.cert."
+    assert {name.removeprefix(package) for name in modules if name.startswith(package)} == expected
+    if subcommand == "list":  # `show` parses a certificate
+        assert not modules & {"_hashlib", "cryptography"}, "loading OpenSSL is slow"
 
 
 def test_help_imports_only_the_cached_text() -> None:

@@ -1,4 +1,4 @@
-"""`certmesh cert`: inspect and renew this host's certificate."""
+"""The subcommands of `certmesh cert` that inspect and renew this host's certificate."""
 
 import select
 from contextlib import suppress
@@ -9,17 +9,11 @@ import click
 import msgspec
 
 from broker.cli.api.client import APIClient
-from broker.cli.commands.cert.inspect_file import inspect_file
-from broker.cli.commands.cert.inventory import list_, revoke
-from broker.cli.commands.cert.services import admin, site_rows
-from broker.cli.commands.cert.services.add import add
+from broker.cli.commands.cert.services import site_rows
 from broker.cli.commands.cert.services.certs import ServiceFiles, renew_service
-from broker.cli.commands.cert.services.dns import dns
-from broker.cli.commands.cert.services.edit import edit
-from broker.cli.commands.cert.services.remove import remove
 from broker.cli.context import CLIContext
 from broker.cli.node import certificates
-from broker.cli.options import DURATION, CommandGroup, CommandWithGlobalOptions, pass_session
+from broker.cli.options import DURATION, CommandWithGlobalOptions, pass_session
 from broker.cli.terminal import pki_input, user_input
 from broker.cli.terminal.exit_status import print_error_and_get_exit_status
 from broker.cli.terminal.json_output import to_json_value
@@ -51,14 +45,7 @@ EXIT_ERROR = 255
 """Exit statuses of `needs-renewal`. They match the step CLI, so its systemd units can be reused."""
 
 
-@click.group(
-    cls=CommandGroup, commands=(add, edit, list_, remove, dns, admin.grant, revoke, inspect_file)
-)
-def cert() -> None:
-    """Give services certificates, and keep them deployed."""
-
-
-@cert.command()
+@click.command(cls=CommandWithGlobalOptions)
 @click.argument("service", required=False)
 @pass_session
 def show(ctx: CLIContext, *, service: str | None) -> int:
@@ -68,6 +55,8 @@ def show(ctx: CLIContext, *, service: str | None) -> int:
     with status 3 if the service needs attention, or the host's certificate is missing or due.
     """
     if service is not None:
+        from broker.cli.commands.cert.services import admin  # noqa: PLC0415 (slow import)
+
         return admin.show(ctx, service)
     view = ctx.create_api_client().get(CERTIFICATE_ROUTE, CertificateView)
     now = wall_clock_s()
@@ -152,7 +141,7 @@ def _build_summary_rows(view: CertificateView, now: int) -> list[tuple[str, str]
     ]
 
 
-@cert.command()
+@click.command(cls=CommandWithGlobalOptions)
 @click.argument("service", required=False)
 @click.option("--wait/--no-wait", default=True, help="Wait for the new certificate (default).")
 @click.option("--dry-run", is_flag=True, help="Show what would be renewed.")
@@ -268,7 +257,7 @@ def _build_renewal_failed_error(
     return errors.RenewalFailedError(f"{view.host} was not renewed: {view.last_error}", hint=hint)
 
 
-@cert.command()
+@click.command(cls=CommandWithGlobalOptions)
 @click.argument("endpoint", metavar="HOST:PORT")
 @click.option(
     "--name",
@@ -351,7 +340,7 @@ def _read_live_certificate(ctx: CLIContext, host: str) -> certificates.LeafSumma
     return certificates.read_leaf_summary(file)
 
 
-@cert.command("needs-renewal", cls=CommandWithGlobalOptions)
+@click.command("needs-renewal", cls=CommandWithGlobalOptions)
 @click.argument("file", required=False, type=click.Path(readable=False))
 @click.option(
     "--expires-in",
@@ -455,7 +444,7 @@ def get_live_certificate_dir(ctx: CLIContext) -> Path:
     return live
 
 
-@cert.command("path")
+@click.command("path", cls=CommandWithGlobalOptions)
 @click.argument("file", required=False, type=click.Choice(PEM_FILE_NAMES))
 @pass_session
 def path_(ctx: CLIContext, *, file: str | None) -> None:

@@ -15,7 +15,6 @@ from broker.cli.commands.device.output import (
     below_option,
     choose_output_files,
     format_granted_names,
-    format_renewal_method,
     print_step_after_grant,
     write_certificate_output_files,
 )
@@ -362,7 +361,7 @@ def list_(ctx: CLIContext, *, revoked: bool) -> None:
                 entry.label,
                 entry.use,
                 "-" if entry.not_after is None else format_due_in(entry.not_after, now),
-                format_renewal_method(entry.renewed_by),
+                vocabulary.format_renewal_method(entry.renewed_by),
                 vocabulary.get_device_label(entry, now).word,
                 ", ".join(format_granted_names(entry.names, entry.below)),
             )
@@ -433,7 +432,9 @@ def _print_guest(
     if entry.below:
         rows.append(("subdomains of", ", ".join(entry.below)))
     if entry.host or entry.renewed_by:
-        rows.append(("renewed by", entry.host or format_renewal_method(entry.renewed_by)))
+        rows.append(
+            ("renewed by", entry.host or vocabulary.format_renewal_method(entry.renewed_by))
+        )
     rows.append(("since", format_rfc3339(entry.created_at)))
     ctx.screen.print_label_value_pairs(rows)
     if view.probes:

@@ -26,10 +26,6 @@ compromised_option = click.option(
 )
 
 
-def format_renewal_method(method: str) -> str:
-    return {"acme": "ACME", "node": "host"}.get(method, method or "-")
-
-
 def format_granted_names(names: Sequence[str], domains: Sequence[str]) -> list[str]:
     """Return a guest's names and domains formatted for display."""
     return [*names, *(f"subdomains of {domain}" for domain in domains)]

@@ -1,7 +1,6 @@
 """`certmesh cert list|renew` for this host's service certificates, and their files."""
 
 import os
-import secrets
 import shlex
 import shutil
 from contextlib import AbstractContextManager, nullcontext, suppress
@@ -107,7 +106,8 @@ class ServiceFiles(msgspec.Struct, frozen=True):
 
     def submit(self, config: ServiceDescription, request: CommandRequest) -> CommandRequest:
         """Hand a request to the node, and return it with its new ID."""
-        request = replace(request, request_id=secrets.token_hex(8))
+        # Importing `secrets` would load OpenSSL into every `cert list`.
+        request = replace(request, request_id=os.urandom(8).hex())
         _ensure_directory(self.directory)
         _ensure_directory(self.path)
         self.save(config, request)
