@@ -138,13 +138,15 @@ def _format_grant_hint(guests: GuestState, label: str, host: str) -> str:
     services = (one for one in revoked if one.is_service and one.service == label)
     earlier = [one for one in services if guest_text.get_host(guests.ledger, one) == host]
     options = "--name NAME"
+    lead = f"repeat its cert add on {host} with --name NAME, or "
     if last := max(earlier, key=lambda one: one.created_at, default=None):
         names = " ".join(f"--name {shlex.quote(name)}" for name in last.names)
         options = names if len(names) <= HINT_NAMES_LENGTH_MAX else options
         options += "" if last.use == "server" else f" --use {last.use}"
-    lead = "give it a name" if host == guests.node.host else "on the CA"
+        lead = ""
+    lead += "grant it a name" if host == guests.node.host else "on the CA"
     return (
-        f"{lead}: certmesh cert grant {label} --to {host} {options}; "
+        f"{lead}: certmesh cert grant {label}@{host} {options}; "
         f"if it is not needed, on {host}: certmesh cert remove {label}"
     )
 

@@ -42,8 +42,8 @@ from broker.wire.certificates.guests import (
     "names",
     multiple=True,
     metavar="NAME",
-    help="DNS name or IP address that clients use (with --from, the default is all that the "
-    "certificate has). Repeatable.",
+    help="DNS name or IP address that clients use (default: the granted names, SERVICE if that is "
+    "a name such as wiki.home.arpa, or with --from, all that the certificate has). Repeatable.",
 )
 @click.option(
     "--backend",
@@ -242,6 +242,7 @@ def add(
     service = certs.ServiceFiles.open(ctx, ctx.create_api_client(), label)
     if not dry_run:
         service_names.clear_withdrawn(ctx, service, config.place)
+    change = service_names.default_to_label(ctx, service, config, change)
     previous = service.read_config()
     leaf = service.read_leaf()
     service_source.require_same_origin(ctx, config, previous)

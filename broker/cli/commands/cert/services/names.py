@@ -1,13 +1,15 @@
-"""The names of a `cert add`: ask for more, give some up, and take back a refused request."""
+"""The names of a `cert add`: choose them, ask for more, drop some, and undo a refused request."""
 
 import os
 from contextlib import suppress
 
 from msgspec.structs import replace
 
+from broker.cli.api import service_grants
 from broker.cli.commands.cert.services.certs import ServiceFiles, build_incomplete_error
 from broker.cli.commands.cert.services.changes import ServiceChange
 from broker.cli.context import CLIContext
+from broker.cli.node.certificates import filter_names_permitted_by_chain
 from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.common.deploy.service import (
     CommandRequest,
@@ -15,8 +17,30 @@ from broker.common.deploy.service import (
     ServiceStatus,
     list_configs,
 )
-from broker.common.errors import ConflictError, ForbiddenError
+from broker.common.errors import ConflictError, ForbiddenError, MeshError
 from broker.wire import released_wording
+
+
+def default_to_label(
+    ctx: CLIContext, service: ServiceFiles, config: ServiceDescription, change: ServiceChange
+) -> ServiceChange:
+    """Give a new server that has no other name its SERVICE as the name, if the CA permits that.
+
+    Any other service keeps waiting for a grant, as it does if the primary cannot be asked.
+    """
+    label = config.label
+    if change.names or change.removed or config.source or config.use == "client":
+        return change
+    if "." not in label or service.read_leaf():
+        return change
+    chain = ctx.paths.certificates / service.host / "live" / "chain.pem"
+    try:
+        if not filter_names_permitted_by_chain(chain, [label]):
+            return change
+        is_granted = service_grants.exists(ctx.create_api_client(), label)
+    except (MeshError, OSError):
+        return change
+    return change if is_granted else change._replace(names=(label,))
 
 
 def request_more(

@@ -57,7 +57,9 @@ def request_service_certificate(
 def test_primary_is_told_to_name_its_own_service(three_node_mesh: InProcessMesh) -> None:
     with pytest.raises(NotFoundError) as refused:
         request_service_certificate(three_node_mesh, "atlas")
-    assert refused.value.hint.startswith("give it a name: certmesh cert grant wiki --to atlas")
+    first, _, rest = refused.value.hint.partition(", or ")
+    assert first.endswith("cert add on atlas with --name NAME")
+    assert "certmesh cert grant wiki@atlas --name NAME" in rest
 
 
 def test_service_certificate_is_issued_only_to_the_granted_member(
@@ -65,7 +67,7 @@ def test_service_certificate_is_issued_only_to_the_granted_member(
 ) -> None:
     with pytest.raises(NotFoundError) as refused:
         request_service_certificate(three_node_mesh, "birch")
-    assert "certmesh cert grant wiki --to birch" in refused.value.hint
+    assert "certmesh cert grant wiki@birch" in refused.value.hint
     shown = grant_service_certificate(three_node_mesh, "birch", WIKI)
     assert (shown.guest.host, shown.guest.lifetime_s) == ("birch", 30 * 86_400)
     leaf = request_service_certificate(three_node_mesh, "birch")

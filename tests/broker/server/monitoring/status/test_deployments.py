@@ -743,7 +743,7 @@ def test_rejoined_host_is_told_the_grant_that_its_service_had(mesh: InProcessMes
         request = IssueServiceCertificate(label="wiki", csr=make_csr("wiki"), peer=mesh[host].peer)
         with pytest.raises(NotFoundError) as raised:
             mesh["atlas"].ask(Service.GATEWAY, request, RenewalAnswer)
-        assert f"certmesh cert grant wiki --to {host} --name {name};" in raised.value.hint
+        assert f"certmesh cert grant wiki@{host} --name {name};" in raised.value.hint
 
 
 @pytest.mark.parametrize(
