@@ -66,3 +66,10 @@ def test_commands_in_templates_exist() -> None:
     lines = re.findall(r'\b(?:run|command|command_box)\("([^"]+)"', pages)
     assert "notify add" in lines
     assert not list(filter(get_command_line_error, lines))
+
+
+def test_long_text_is_cut_unless_it_has_a_command():
+    formatter = CommandFormatter(Shell())
+    output = "a line of output " * 40
+    assert formatter.shorten(f"certmesh wrote {output}").endswith("…")
+    assert formatter.shorten(f"{output}; run certmesh cert renew wiki").endswith("renew wiki")

@@ -57,7 +57,7 @@ class CommandFormatter:
 
     def shorten(self, text: str, host: str = "") -> str:
         """Cut long text, such as a program's output, unless that could leave half a command."""
-        return self.adapt(text, host) if _COMMAND.search(text) else truncate_text(text)
+        return self.adapt(text, host) if hints.find_commands(text) else truncate_text(text)
 
     def advise_problem(self, problem: HealthProblem) -> Advice:
         """Present a problem. That of an older node has no `action`, and so no copy button."""
