@@ -1,7 +1,8 @@
 """Complete command and option names from a table, without importing click or any command.
 
-Each line of the table has four fields, separated by tabs: the words that select a command, one
-completion, its summary, and all names of an option that can be given only once.
+Each line of the table has five fields, separated by tabs: the words that select a command, one
+completion, its summary, all names of an option that can be given only once, and the arguments
+that follow the completion, which `suggestions` shows.
 `python -m contrib.generate.documents` generates it, and a test checks that the results are click's.
 Click completes everything else, such as the values of options.
 """
@@ -72,7 +73,7 @@ def _find_completions(before: list[str], started: str) -> list[tuple[str, str]]:
         return []
     return [
         (name, summary)
-        for command, name, summary, spellings in rows
+        for command, name, summary, spellings, _ in rows
         if command == selected
         and name.startswith(started)
         and (started or not name.startswith("-"))

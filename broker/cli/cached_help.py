@@ -10,7 +10,7 @@ import os
 GENERATED_DIR = os.path.join(os.path.dirname(__file__), "generated")  # noqa: PTH118, PTH120 (pathlib takes 4 ms)
 WIDTHS = (80, 100)
 """The width used for pipes, and the maximum width used for terminals."""
-HELP_ARGUMENTS = (["-h"], ["--help"])
+HELP_ARGUMENTS = (["-h"], ["--help"], ["help"])
 STDOUT = 1
 
 

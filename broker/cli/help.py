@@ -5,6 +5,7 @@ The tables are keyed by the words after `certmesh`. A test checks them against t
 
 import difflib
 import inspect
+import itertools
 import re
 from collections.abc import Mapping, Sequence
 
@@ -17,8 +18,9 @@ _RARE_SERVICE_OPTIONS = (
     "--key --dns-common-name --probe-interval --probe-wait --hook-timeout"
 )
 ADVANCED: Mapping[str, str] = {
-    "": "acme hook access enrollment peers drill review worker leave events audit token bugreport "
-    "service reload sync ps ledger completion version "
+    "": "demo ssh login approval acme hook access leave enrollment peers ca standby drill review "
+    "worker dashboard notify logs events audit token bugreport config down restart service reload "
+    "sync ps ledger completion version "
     "--config --node --quiet --color --no-input --operator --print-request --timeout",
     "init": "--open-enrollment --approval --operator-required --root --root-key "
     "--qr --root-password-file --request --critical-constraints --crl-url "
@@ -37,14 +39,19 @@ ADVANCED: Mapping[str, str] = {
 }
 """The rarely needed subcommands or options of each command."""
 
+EVERYDAY_TASKS: Mapping[str, str] = {
+    "Create a CA": "init home",
+    "Put an app on HTTPS": "cert add wiki --backend 3000",
+    "Make browsers trust it": "trust page --enable",
+    "Add a host": "invite create birch",
+    "Add a person's phone": "device make phone --owner anna --link",
+    "See what is wrong": "status",
+    "End a person's access": "person revoke anna --dry-run",
+}
+"""The tasks with which `certmesh --help` opens, and their command lines."""
+
 EXAMPLES: Mapping[str, Sequence[str]] = {
-    "": (
-        "init home",
-        "up",
-        "cert add wiki --name wiki.home.arpa --for nginx",
-        "trust page --enable",
-        "status",
-    ),
+    "": tuple(EVERYDAY_TASKS.values()),
     "init": ("init home", "init home --domain lan --network 100.64.0.0/10"),
     "invite create": (
         "invite create web",
@@ -144,42 +151,7 @@ EXAMPLES: Mapping[str, Sequence[str]] = {
 }
 """Command lines to show in each command's help, without the leading `certmesh`."""
 
-_PEOPLE_ADVICE = (
-    "use certmesh person list to see who has access, or certmesh person revoke to end it"
-)
-GUESSED_COMMANDS: Mapping[str, str] = {
-    "help": "use certmesh --help, or add --help to any command",
-    "people": _PEOPLE_ADVICE,
-    "user": _PEOPLE_ADVICE,
-    "restore": "use certmesh backup restore",
-    "start": "use certmesh up",
-    "stop": "use certmesh down",
-    "issue": "use certmesh cert add for a local service, or certmesh device make for a device",
-    "sign": "use certmesh device sign",
-    "renew": "use certmesh cert renew",
-    "revoke": "use certmesh person revoke for a person, certmesh device revoke for a device, "
-    "certmesh host revoke for a host, or certmesh cert revoke for a service",
-    "cert issue": "use certmesh cert add for a local service, or certmesh device make for a device",
-    "cert sign": "use certmesh device sign",
-    "config get": "use certmesh config show",
-    "device add": "use certmesh device make to generate its key, certmesh device sign for its "
-    "own request, or certmesh device invite for an ACME client",
-    "device renew": "run certmesh device make or device sign again with the same DEVICE, which "
-    "keeps its names; ACME clients and services renew automatically",
-    "device remove": "use certmesh device revoke",
-    "person add": "use certmesh device make DEVICE --owner PERSON --link, and then certmesh "
-    "person allow",
-    "person remove": "use certmesh person disallow for some sites, or certmesh person revoke for "
-    "all access",
-    "host remove": "use certmesh host revoke, or run certmesh leave on that host",
-    "host add": "use certmesh invite create",
-    "service add": "use certmesh cert add",
-    "service list": "use certmesh cert list",
-    "service show": "use certmesh cert show",
-    "service remove": "use certmesh cert remove",
-    "standby add": "use certmesh standby nominate",
-}
-"""Advice for commands that people try but that do not exist."""
+HELP_COMMAND = "help"
 EXAMPLE_COLUMNS_MAX = 80
 TYPO_SIMILARITY_MIN = 0.75
 """Stricter than click, which takes `revoke` for a misspelling of `remove`."""
@@ -188,9 +160,7 @@ TYPO_SIMILARITY_MIN = 0.75
 def build_unknown_command_error(
     ctx: click.Context, name: str, known: Sequence[str]
 ) -> click.UsageError:
-    """Return the error for an unknown command, with advice or the likely intended spelling."""
-    if advice := GUESSED_COMMANDS.get(f"{get_command_words(ctx)} {name}".strip()):
-        return click.UsageError(f"No such command {name!r}: {advice}.", ctx)
+    """Return the error for an unknown command, with the likely intended spellings."""
     similar = difflib.get_close_matches(name, known, cutoff=TYPO_SIMILARITY_MIN)
     return click.NoSuchCommand(name, possibilities=similar, ctx=ctx)
 
@@ -198,6 +168,22 @@ def build_unknown_command_error(
 def get_command_words(ctx: click.Context) -> str:
     """Return the words between `certmesh` and the command's arguments, as help spells them."""
     return renamed_commands.to_current(ctx.command_path.partition(" ")[2])
+
+
+def get_words_after(word: str, argv: Sequence[str]) -> list[str]:
+    """Return the words of a command line between `word` and the next option."""
+    following = argv[argv.index(word) + 1 :]
+    return list(itertools.takewhile(lambda other: not other.startswith("-"), following))
+
+
+def print_command_help(ctx: click.Context, words: Sequence[str]) -> None:
+    """Print the help of the command that `words` select below `ctx`, without running anything."""
+    for word in words:
+        if isinstance(ctx.command, click.Group) and word != HELP_COMMAND:
+            name, command, _ = ctx.command.resolve_command(ctx, [word])
+            assert command is not None, word
+            ctx = click.Context(command, ctx, name, **command.context_settings)
+    click.echo(ctx.get_help())
 
 
 def write_examples(ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -238,14 +224,15 @@ def write_subcommands(
     """Write the common subcommands, then the advanced ones, each with its whole first sentence."""
     advanced = ADVANCED.get(get_command_words(ctx), "").split()
     rows = [
-        ((name, _get_first_sentence(command.help or "")), name in advanced)
+        ((name, get_first_sentence(command.help or "")), name in advanced)
         for name in group.list_commands(ctx)
         if (command := group.get_command(ctx, name)) and not command.hidden
     ]
     _write_sections(formatter, "Commands", rows)
 
 
-def _get_first_sentence(help_text: str) -> str:
+def get_first_sentence(help_text: str) -> str:
+    """Return a command's summary. Click's own is cut off after 45 characters."""
     paragraph = " ".join(inspect.cleandoc(help_text).partition("\n\n")[0].split())
     return paragraph.partition(". ")[0].removesuffix(".") + "."
 

@@ -12,6 +12,7 @@ from broker.cli.context import SETTINGS_FILE, CLIContext
 from broker.cli.help import (
     build_unknown_command_error,
     get_command_words,
+    get_first_sentence,
     write_examples,
     write_options,
     write_subcommands,
@@ -201,6 +202,14 @@ def get_schema_name() -> str:
     return get_command_words(click.get_current_context()).replace(" ", "-")
 
 
+class ExtraArgumentError(click.UsageError):
+    """A command got more arguments than it takes. Click's own error names them only in its text."""
+
+    def __init__(self, argument: str, ctx: click.Context) -> None:
+        super().__init__(f"Got unexpected extra argument {argument!r}.", ctx)
+        self.argument = argument
+
+
 class CommandWithGlobalOptions(click.Command):
     """A command that also accepts the global options.
 
@@ -208,6 +217,8 @@ class CommandWithGlobalOptions(click.Command):
         as_owner: Whether root switches to the owner of the node's home. Pass False for commands
             that modify the system or need no node.
     """
+
+    allow_extra_args = True  # `parse_args` rejects them
 
     def __init__(self, *args: Any, as_owner: bool = True, **extra: Any) -> None:
         super().__init__(*args, **extra)
@@ -227,10 +238,17 @@ class CommandWithGlobalOptions(click.Command):
         write_examples(ctx, formatter)
         write_options(ctx, formatter)
 
+    def get_short_help_str(self, limit: int = 45) -> str:  # type: ignore[explicit-override]  # typing.override is 3.12
+        """Return the whole summary, for completion and suggestions."""
+        del limit
+        return get_first_sentence(self.help or "")
+
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:  # type: ignore[explicit-override]  # typing.override is 3.12
         """Parse the arguments, and note the options of which click keeps only the last value."""
         original = list(args)
         rest = super().parse_args(ctx, args)
+        if rest and not ctx.resilient_parsing:
+            raise ExtraArgumentError(rest[0], ctx)
         *_, given = self.make_parser(ctx).parse_args(original)
         ctx.meta[_REPEATED] = [
             "/".join((*option.opts, *option.secondary_opts))

@@ -8,7 +8,14 @@ from typing import Any
 
 import click
 
-from broker.cli.help import ADVANCED, write_examples, write_options
+from broker.cli.help import (
+    ADVANCED,
+    EVERYDAY_TASKS,
+    HELP_COMMAND,
+    get_words_after,
+    print_command_help,
+    write_options,
+)
 from broker.cli.lazy import LazyGroup
 from broker.cli.options import build_global_options
 from broker.cli.terminal import exit_status, file_errors
@@ -99,7 +106,7 @@ _COMMANDS_BY_TASK = {
         "version": ("version:version", "Print the versions of certmesh and its dependencies."),
     },
 }
-"""The sections of `certmesh --help`, with each command's `module:attribute` and summary."""
+"""The sections of `certmesh --help-all`, with each command's `module:attribute` and summary."""
 COMMANDS = {
     name: (f"broker.cli.commands.{target}", summary)
     for section in _COMMANDS_BY_TASK.values()
@@ -132,18 +139,15 @@ class RootGroup(LazyGroup):
         return [*super().get_params(ctx), help_all, *build_global_options(hidden=False), version]
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # type: ignore[explicit-override]  # typing.override is 3.12
-        """Write the commands by task, then the options, without importing any command."""
+        """Write the everyday tasks, the commands and the options, without importing any command."""
+        with formatter.section("Everyday tasks"):
+            formatter.write_dl([(t, f"certmesh {line}") for t, line in EVERYDAY_TASKS.items()])
         is_full = ctx.meta.get(_FULL_HELP, False)
-        omitted = set() if is_full else COMMANDS.keys() & ADVANCED[""].split()
-        width = max(map(len, COMMANDS))
-        for heading, section in _COMMANDS_BY_TASK.items():
-            shown = [name for name in section if name not in omitted]
-            with formatter.section(heading):
-                formatter.write_dl([(name.ljust(width), section[name][1]) for name in shown])
-        if omitted:
-            formatter.write(f"\nFor {len(omitted)} more commands, run: certmesh --help-all\n")
+        if is_full:
+            _write_all_commands(formatter)
+        else:
+            _write_common_commands(formatter)
         write_options(ctx, formatter, with_advanced=is_full)
-        write_examples(ctx, formatter)
 
     def main(self, args: Sequence[str] | None = None, **extra: Any) -> Any:  # type: ignore[override,explicit-override]  # one signature; typing.override is 3.12
         """Run one command line and exit with its status."""
@@ -156,7 +160,7 @@ class RootGroup(LazyGroup):
 
     def _run_and_get_exit_status(self, argv: list[str], extra: dict[str, Any]) -> int:
         try:
-            status = super().main(argv, **extra)
+            status = self._run_or_print_help(argv, extra)
             sys.stdout.flush()
         except BrokenPipeError:
             return _handle_broken_pipe()
@@ -164,10 +168,36 @@ class RootGroup(LazyGroup):
             sys.stderr.write("interrupted\n")
             return Exit.INTERRUPTED
         except click.ClickException as error:
-            return _report_usage_error(error, as_json="--json" in argv)
+            return _report_usage_error(error, argv)
         except Exception as error:  # noqa: BLE001 (top-level exception handler)
             return _report_crash(error, argv)
         return int(status) if isinstance(status, int) else Exit.OK
+
+    def _run_or_print_help(self, argv: list[str], extra: dict[str, Any]) -> Any:
+        """Run the command line. Every group accepts `help` in place of a subcommand."""
+        try:
+            return super().main(argv, **extra)
+        except click.NoSuchCommand as error:
+            if error.command_name != HELP_COMMAND or error.ctx is None:
+                raise
+            print_command_help(error.ctx, get_words_after(HELP_COMMAND, argv))
+            return Exit.OK
+
+
+def _write_all_commands(formatter: click.HelpFormatter) -> None:
+    width = max(map(len, COMMANDS))
+    for heading, section in _COMMANDS_BY_TASK.items():
+        with formatter.section(heading):
+            formatter.write_dl([(name.ljust(width), text) for name, (_, text) in section.items()])
+
+
+def _write_common_commands(formatter: click.HelpFormatter) -> None:
+    advanced = ADVANCED[""].split()
+    with formatter.section("Commands"):
+        formatter.write_dl([(n, text) for n, (_, text) in COMMANDS.items() if n not in advanced])
+    with formatter.section("More commands"):
+        formatter.write_text(", ".join(sorted(COMMANDS.keys() & advanced)))
+    formatter.write("\nFor one command's options and examples, run: certmesh help COMMAND\n")
 
 
 def _print_full_help(ctx: click.Context, _option: click.Parameter, is_set: bool) -> None:  # noqa: FBT001 (click's callback signature)
@@ -185,7 +215,11 @@ def _print_version(ctx: click.Context, _option: click.Parameter, is_set: bool) -
         ctx.exit()
 
 
-def _report_usage_error(error: click.ClickException, *, as_json: bool) -> int:
+def _report_usage_error(error: click.ClickException, argv: list[str]) -> int:
+    from broker.cli import usage_errors  # noqa: PLC0415 (rarely needed)
+
+    as_json = "--json" in argv
+    error = usage_errors.add_advice(error, argv, one_line=as_json)
     if as_json:
         exit_status.print_error(
             "certmesh", exit_status.USAGE_CODE, error.format_message(), "", as_json=True

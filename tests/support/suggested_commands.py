@@ -11,6 +11,7 @@ from pathlib import Path
 
 import click
 
+from broker.cli.help import HELP_COMMAND
 from broker.cli.options import build_global_options
 from broker.cli.root_command import root
 from broker.common.display.policy_text import parse_policy_patch
@@ -98,7 +99,9 @@ def get_command_line_error(line: str) -> str:
     while isinstance(command, click.Group):
         while words and words[0].startswith("--"):
             del words[: 1 if options.get(words[0]) else 2]
-        if not words or words[0] == PLACEHOLDER:
+        if words[:1] == [HELP_COMMAND]:
+            del words[0]
+        if not words or words[0] in (PLACEHOLDER, "COMMAND"):
             return ""
         subcommand = command.get_command(context, words[0])
         if subcommand is None:

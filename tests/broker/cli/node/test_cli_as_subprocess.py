@@ -57,7 +57,7 @@ def test_help_does_not_import_heavy_modules() -> None:
     done = subprocess.run(
         [sys.executable, "-c", script], capture_output=True, text=True, check=True
     )
-    assert "Get started:" in done.stdout
+    assert "Everyday tasks:" in done.stdout
     assert not set(done.stderr.split()) & set(HEAVY_MODULES)
 
 

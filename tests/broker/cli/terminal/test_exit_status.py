@@ -146,8 +146,3 @@ def test_post_request_is_not_retried_after_connection_closes(
     assert result.status == Exit.UNREACHABLE
     assert "the outcome is unknown" in result.err
     assert [asked.method for asked in console.asked].count("POST") == 1
-
-
-def test_mistyped_command_suggests_closest_match(certmesh: Certmesh) -> None:
-    result = certmesh("statsu")
-    assert (result.status, "Did you mean 'status'?" in result.err) == (Exit.USAGE, True)

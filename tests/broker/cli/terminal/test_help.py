@@ -2,13 +2,16 @@
 
 import re
 import shlex
+from pathlib import Path
 
 import click
 import pytest
 
-from broker.cli.help import ADVANCED, EXAMPLES, GUESSED_COMMANDS
+from broker.cli.cached_help import GENERATED_DIR
+from broker.cli.help import ADVANCED, EVERYDAY_TASKS, EXAMPLES
 from broker.cli.options import TOLERATE_INVALID_SETTINGS
 from broker.cli.root_command import COMMANDS, root
+from broker.cli.suggestions import list_subcommands
 from tests.support.cli.cli_runner import Certmesh
 
 COMMON_SUBCOMMANDS_MAX = 11
@@ -40,7 +43,7 @@ def test_options_and_subcommands_listed_as_advanced_in_help_exist() -> None:
         flags = {
             flag for param in command.get_params(click.Context(command)) for flag in param.opts
         }
-        subcommands = getattr(command, "commands", ()) if path else COMMANDS
+        subcommands = list_subcommands(path)
         assert set(entries.split()) <= flags | set(subcommands), path
 
 
@@ -50,14 +53,49 @@ def test_first_help_is_short_and_says_how_to_list_every_command(certmesh: Certme
 
     shown = certmesh("--help").out
     assert {"init", "cert", "status", "open"} <= list_commands(shown)
-    assert len(list_commands(shown)) <= 25
-    (option,) = re.findall(r"run: certmesh (\S+)", shown)
-    assert list_commands(certmesh(option).out) == set(COMMANDS)
+    assert len(list_commands(shown)) <= 13
+    more = shown.partition("More commands:")[2].partition("\n\n")[0].replace(",", " ").split()
+    assert sorted((*list_commands(shown), *more)) == sorted(COMMANDS)
+    assert "--help-all" in shown
+    assert list_commands(certmesh("--help-all").out) == set(COMMANDS)
+
+
+def test_first_help_opens_with_tasks_whose_lines_parse() -> None:
+    shown = Path(GENERATED_DIR, "help-80.txt").read_text()
+    assert max(map(len, shown.splitlines())) <= 80
+    lines = re.findall(r"  certmesh (.*)", shown.split("\n\n")[2])
+    assert lines == list(EVERYDAY_TASKS.values())
+    for line in lines:
+        command, words = find_command(shlex.split(line))
+        command.make_context(line, words)
+
+
+@pytest.mark.parametrize(
+    ("typed", "command"),
+    [
+        ("help", ""),
+        ("help help", ""),
+        ("help status", "status"),
+        ("help cert", "cert"),
+        ("help cert add", "cert add"),
+        ("cert help", "cert"),
+        ("cert help add", "cert add"),
+        ("ca slot help add", "ca slot add"),
+        ("help guest make", "guest make"),
+        ("--color never help down --yes", "down"),
+        ("help hook add web -- true", "hook add"),
+    ],
+)
+def test_help_command_prints_what_the_option_prints(
+    certmesh: Certmesh, typed: str, command: str
+) -> None:
+    result = certmesh(*typed.split())
+    assert (result.status, result.out) == (0, certmesh(*command.split(), "--help").out)
 
 
 def test_group_help_is_short_and_cuts_off_no_summary(certmesh: Certmesh) -> None:
     for name in COMMANDS:
-        subcommands = set(getattr(find_command([name])[0], "commands", ()))
+        subcommands = set(list_subcommands(name))
         assert len(subcommands - set(ADVANCED.get(name, "").split())) <= COMMON_SUBCOMMANDS_MAX
         if subcommands:
             assert "..." not in certmesh(name, "--help").out.partition("\n")[2], name
@@ -78,19 +116,7 @@ def test_help_lists_advanced_options_after_the_example_and_common_options(
     assert positions == sorted(positions)
 
 
-def test_unknown_command_gets_a_suggestion_for_a_typo_but_not_for_another_verb(
-    certmesh: Certmesh,
-) -> None:
-    assert "'status'" in certmesh("statsu").err
-    assert "'remove'" in certmesh("hook", "remov").err
-    assert "remove" not in certmesh("hook", "revoke").err
-    assert "device make" in certmesh("guest", "renew", "phone").err
-
-
-def test_tables_of_guessed_commands_and_commands_tolerating_bad_settings_match_the_cli() -> None:
-    for path in GUESSED_COMMANDS:
-        *group, name = path.split()
-        assert find_command(group)[0].get_command(click.Context(root), name) is None, path
+def test_commands_that_tolerate_bad_settings_exist() -> None:
     for path in TOLERATE_INVALID_SETTINGS:
         assert not isinstance(find_command(path.split())[0], click.Group), path
 
@@ -98,23 +124,9 @@ def test_tables_of_guessed_commands_and_commands_tolerating_bad_settings_match_t
 @pytest.mark.long
 def test_examples_fit_a_terminal_and_can_be_pasted(certmesh: Certmesh) -> None:
     for path, examples in EXAMPLES.items():
+        if not path:
+            continue  # the root shows its examples as tasks
         shown = re.split(r"Examples?:\n", certmesh(*path.split(), "--help").out)[1].split("\n\n")[0]
         assert max(map(len, shown.splitlines())) <= 80, shown
         pasted = [shlex.split(line)[1:] for line in shown.replace("\\\n", "").splitlines()]
         assert pasted == list(map(shlex.split, examples))
-
-
-@pytest.mark.parametrize(
-    ("guess", "command"),
-    [
-        ("device add tv", "device make"),
-        ("guest add tv", "device make"),
-        ("service add web", "cert add"),
-        ("service list", "cert list"),
-        ("people list", "person list"),
-        ("revoke anna", "person revoke"),
-        ("help", "--help, or"),
-    ],
-)
-def test_wrong_guess_leads_to_the_command(certmesh: Certmesh, guess: str, command: str) -> None:
-    assert f"use certmesh {command}" in certmesh(*guess.split()).err
