@@ -1,6 +1,7 @@
 """`certmesh up` and `certmesh down`: start and stop this node's processes."""
 
 import os
+import sys
 from collections.abc import Sequence
 from contextlib import nullcontext
 from typing import NoReturn
@@ -8,7 +9,6 @@ from typing import NoReturn
 import click
 
 from broker.cli import settings_backup
-from broker.cli.commands.logs import fork_log_follower
 from broker.cli.context import CLIContext
 from broker.cli.doctor.files import restrict_exposed_secrets
 from broker.cli.node import handover, primary_change_messages, supervisord_conf
@@ -136,8 +136,8 @@ def _exec_supervisord(ctx: CLIContext, supervisor: Supervisor, *, follow_logs: b
             "a mount with Kubernetes fsGroup",
         )
     if follow_logs:
-        fork_log_follower(ctx)
-        argv.append("--silent")  # or a blocked reader of the output would stall supervisord
+        argv.append("--follow-logs=json" if ctx.json else "--follow-logs=text")
+    sys.stdout.flush()
     os.execve(argv[0], argv, build_supervisord_environment())  # noqa: S606 (runs this Python interpreter)
 
 

@@ -3,18 +3,26 @@
 It accepts the same configuration and options as stock supervisord. Programs other than certmesh's
 own are started with a normal exec. So are all programs once the code on disk differs from the
 preloaded code.
+
+One option is added: `--follow-logs=text` or `--follow-logs=json` copies the logs in the `log`
+directory beside FILE to standard output.
 """
 
 import signal
 import sys
 from functools import partial
+from pathlib import Path
 
 from supervisor import supervisord
 
 from broker.common.runtime import last_tick
 from broker.common.runtime.heap_sharing import HeapSharing
 from workers.shared.supervisord import heap, member_groups, preload
+from workers.shared.supervisord.log_follower import LogFollower
 from workers.shared.supervisord.server_options import PreloadingServerOptions
+
+FOLLOW_AS_TEXT = "--follow-logs=text"
+FOLLOW_AS_JSON = "--follow-logs=json"
 
 
 def main() -> None:
@@ -30,9 +38,19 @@ def main() -> None:
     if share and not preloaded.programs:
         sharing = HeapSharing.NOT_PRELOADED
     last_tick.shared_page.map()
-    supervisord.ServerOptions = partial(PreloadingServerOptions, preloaded, sharing)
+    args = [arg for arg in sys.argv[1:] if arg not in {FOLLOW_AS_TEXT, FOLLOW_AS_JSON}]
+    follower = None
+    if args != sys.argv[1:]:
+        directory = Path(args[args.index("-c") + 1]).absolute().with_name("log")
+        follower = LogFollower(directory, as_json=FOLLOW_AS_JSON in sys.argv)
+        args.append("--silent")  # the follower prints supervisord's log too
+    supervisord.ServerOptions = partial(PreloadingServerOptions, preloaded, sharing, follower)
     supervisord.Supervisor = partial(member_groups.SelectiveSupervisor, unneeded)
-    supervisord.main()
+    try:
+        supervisord.main(args)
+    finally:
+        if follower is not None:
+            follower.finish()
 
 
 if __name__ == "__main__":

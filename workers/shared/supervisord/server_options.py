@@ -11,6 +11,7 @@ from broker.common.runtime import last_tick
 from broker.common.runtime.heap_sharing import RPC_NAMESPACE, HeapSharing
 from workers.shared import activation
 from workers.shared.supervisord import child, heap
+from workers.shared.supervisord.log_follower import LogFollower
 from workers.shared.supervisord.preload import PreloadedPrograms
 
 
@@ -28,8 +29,14 @@ class RPCInterface:
 class PreloadingServerOptions(ServerOptions):  # type: ignore[misc]  # supervisor has no types
     """Stock supervisord options, with the final exec of a child replaced."""
 
-    def __init__(self, preloaded: PreloadedPrograms, sharing: HeapSharing) -> None:
+    def __init__(
+        self,
+        preloaded: PreloadedPrograms,
+        sharing: HeapSharing,
+        log_follower: LogFollower | None = None,
+    ) -> None:
         super().__init__()
+        self._log_follower = log_follower
         self._preloaded = preloaded
         self._interface = RPCInterface(sharing)
         self._has_forked = self._is_preload_current = False
@@ -49,6 +56,8 @@ class PreloadingServerOptions(ServerOptions):  # type: ignore[misc]  # superviso
         if not self._has_forked:
             self._has_forked = True
             heap.fill_gaps(sharing)  # not earlier: reading the configuration leaves new gaps
+            if self._log_follower is not None:
+                self._log_follower.start(self.minfds)
         return self._fork_stoppable_child()
 
     def _fork_stoppable_child(self) -> int:

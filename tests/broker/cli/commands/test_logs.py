@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from broker.cli.commands.logs import _LogReader
 from broker.common.runtime.exit_codes import Exit
+from broker.common.runtime.log_reader import LogReader
 from broker.common.runtime.paths import Paths
 from tests.support.cli.cli_runner import Certmesh
 
@@ -53,14 +53,14 @@ def test_logs_escape_control_characters_and_reject_unknown_programs(certmesh: Ce
 
 def test_following_loses_no_line_to_a_partial_write_or_a_rotation(log: Path) -> None:
     file = log / "broker.log"
-    reader = _LogReader(file)
+    reader = LogReader(file)
     reader.read_tail(4096)
     with file.open("a", buffering=1) as writer:
         writer.write(make_line(4, "before")[:20])
         writer.flush()
-        assert reader.read_new_log_entries() == []
+        assert reader.read_new_entries() == []
         writer.write(make_line(4, "before")[20:])
     file.replace(log / "broker.log.1")
     file.write_text(make_line(5, "after"))
-    assert [entry.message for entry in reader.read_new_log_entries()] == ["before", "after"]
-    assert reader.read_new_log_entries() == []
+    assert [entry.message for entry in reader.read_new_entries()] == ["before", "after"]
+    assert reader.read_new_entries() == []
