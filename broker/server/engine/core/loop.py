@@ -27,7 +27,7 @@ from broker.wire.codec import MESSAGE_BYTES_MAX, convert_error_to_reply, encode
 from broker.wire.messages import AnyEvent, ReplyEnvelope
 
 BATCH_SIZE_MAX = 64
-BATCH_MS_MAX = 10
+BATCH_MS_MAX = 30
 """Time limit of a batch.
 
 A commit costs as much as a renewal even on a fast disk, so larger batches are better.
