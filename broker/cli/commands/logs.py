@@ -47,7 +47,9 @@ def logs(
     tail_bytes = READ_BYTES_MAX if level else min((lines + 32) * BYTES_PER_LINE, READ_BYTES_MAX)
     readers = {file: LogReader(file) for file in _select_log_files(directory, programs)}
     _check_each_program_has_a_log(directory, programs)
-    entries = log_reader.merge((reader.read_tail(tail_bytes) for reader in readers.values()), levels)
+    entries = log_reader.merge(
+        (reader.read_tail(tail_bytes) for reader in readers.values()), levels
+    )
     log_reader.print_entries(entries[max(0, len(entries) - lines) :], as_json=ctx.json)
     while follow:
         sys.stdout.flush()

@@ -6,12 +6,13 @@ import subprocess
 import sys
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from supervisor.options import ServerOptions
 
 from broker.common.runtime.heap_sharing import HeapSharing
-from workers.shared.supervisord import heap
+from workers.shared.supervisord import heap, member_groups
 from workers.shared.supervisord.child import parse_python_dash_m_module_name
 from workers.shared.supervisord.preload import PROGRAMS, PreloadedPrograms
 from workers.shared.supervisord.server_options import PreloadingServerOptions
@@ -216,6 +217,22 @@ def test_sharing_is_reported_as_outdated_once_a_program_starts_after_a_file_chan
     assert interface.get_heap_sharing() == HeapSharing.ACTIVE  # the running programs still share
     options.fork()
     assert interface.get_heap_sharing() == HeapSharing.OUTDATED
+
+
+def test_preloaded_files_are_checked_once_at_the_start_and_again_for_each_later_program(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(ServerOptions, "fork", lambda _: 1)
+    monkeypatch.setattr(os, "setpgid", Mock())
+    monkeypatch.setattr(member_groups.Supervisor, "runforever", Mock())
+    preloaded = Mock()
+    options = PreloadingServerOptions(preloaded, HeapSharing.DISABLED)
+    supervisor = member_groups.SelectiveSupervisor((), options)
+    supervisor.process_groups["pool"] = Mock(transition=lambda: (options.fork(), options.fork()))
+    supervisor.runforever()
+    assert preloaded.is_current.call_count == 1
+    options.fork()
+    assert preloaded.is_current.call_count == 2
 
 
 @pytest.mark.long

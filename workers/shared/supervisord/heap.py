@@ -40,7 +40,6 @@ def freeze_existing_objects(*, share: bool) -> HeapSharing:
         sys._clear_internal_caches()  # noqa: SLF001 (documented under this name)
     else:
         sys._clear_type_cache()  # noqa: SLF001
-    gc.collect()
     sharing = _make_objects_immortal() if share else HeapSharing.DISABLED
     gc.freeze()
     return sharing

@@ -33,8 +33,9 @@ class SelectiveSupervisor(Supervisor):  # type: ignore[misc]  # supervisor has n
         self._skipped = ()
         try:
             # The stock loop starts the programs only after its first poll, which takes a second.
-            for group in sorted(self.process_groups.values()):
-                group.transition()
+            with self.options.checking_preload_once():
+                for group in sorted(self.process_groups.values()):
+                    group.transition()
             super().runforever()
         except ExitNow:
             raise

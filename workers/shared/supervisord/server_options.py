@@ -3,6 +3,7 @@
 import contextlib
 import os
 import signal
+from collections.abc import Iterator
 from dataclasses import dataclass
 
 from supervisor.options import ServerOptions
@@ -39,7 +40,7 @@ class PreloadingServerOptions(ServerOptions):  # type: ignore[misc]  # superviso
         self._log_follower = log_follower
         self._preloaded = preloaded
         self._interface = RPCInterface(sharing)
-        self._has_forked = self._is_preload_current = False
+        self._has_forked = self._is_preload_current = self._is_preload_checked = False
         self._has_socket = activation.has_socket()
 
     def make_http_servers(self, supervisord: object) -> object:
@@ -47,9 +48,20 @@ class PreloadingServerOptions(ServerOptions):  # type: ignore[misc]  # superviso
         self.rpcinterface_factories.append((RPC_NAMESPACE, lambda _: self._interface, {}))
         return super().make_http_servers(supervisord)
 
+    @contextlib.contextmanager
+    def checking_preload_once(self) -> Iterator[None]:
+        """Check the preloaded files once for all the programs that the block starts."""
+        self._is_preload_current = self._preloaded.is_current()
+        self._is_preload_checked = True
+        try:
+            yield
+        finally:
+            self._is_preload_checked = False
+
     def fork(self) -> int:
         """Do the work that would make every child copy pages, then fork."""
-        self._is_preload_current = self._preloaded.is_current()
+        if not self._is_preload_checked:
+            self._is_preload_current = self._preloaded.is_current()
         sharing = self._interface.sharing
         if not self._is_preload_current and sharing in {HeapSharing.ACTIVE, HeapSharing.PARTIAL}:
             self._interface.sharing = HeapSharing.OUTDATED

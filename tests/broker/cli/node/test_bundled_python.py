@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from broker.cli.doctor import package
+from broker.cli.node import build_id
 from broker.cli.node.build_id import compute_build_id
 from broker.common.runtime import bundle
 from broker.server.ledger.postgres.session import resolve_system_roots
@@ -51,6 +52,21 @@ def test_doctor_warns_of_unsupported_openssl_in_a_recent_build(version, day, sta
 def test_new_revision_of_the_same_code_restarts_the_node():
     before = compute_build_id.__wrapped__()
     bundle.FILE.write_text("3 2030-01-15\n")
+    assert compute_build_id.__wrapped__() != before
+
+
+@pytest.mark.parametrize("is_package", [True, False])
+def test_build_id_follows_the_record_only_in_a_package(is_package, tmp_path, monkeypatch):
+    monkeypatch.setattr(build_id, "ROOT", tmp_path)
+    record = tmp_path / "certmesh_lan-1.0.dist-info/RECORD"
+    source = tmp_path / "broker/module.py"
+    for file in (record, source):
+        file.parent.mkdir()
+        file.write_text("old")
+    if not is_package:
+        bundle.FILE.unlink()
+    before = compute_build_id.__wrapped__()
+    (record if is_package else source).write_text("new")
     assert compute_build_id.__wrapped__() != before
 
 
