@@ -1,6 +1,6 @@
 """Periodic broker tasks, such as expiring work leases and detecting lost workers and timeouts."""
 
-from broker.common.clock import boottime_ms
+from broker.common.clock import boottime_ms, wall_clock_s
 from broker.common.errors import DeadlineError, MeshError
 from broker.common.runtime import last_tick
 from broker.common.runtime.log_events import EventName
@@ -38,7 +38,7 @@ from broker.server.engine.core.storage_health import (
     request_sync_if_offline,
 )
 from broker.server.engine.node.addresses import refresh_advertised_addresses, save_contact
-from broker.server.engine.node.clock import check_and_log_clock_skew
+from broker.server.engine.node.clock import check_and_log_clock_skew, has_evidence_of_clock_skew
 from broker.server.engine.node.membership import read_membership, repair_membership_file
 from broker.server.engine.peers import host_services, released_services, silent_key_holders
 from broker.server.engine.peers.deployments import record_own_reports
@@ -65,7 +65,7 @@ from broker.server.monitoring.notifications import (
 from broker.server.monitoring.notifications.monitor import scan_for_alerts
 from broker.server.monitoring.notifications.storage_alert import update_storage_alert
 from broker.server.monitoring.shared_settings import apply as shared_settings
-from broker.server.monitoring.shared_settings import reporters
+from broker.server.monitoring.shared_settings import lent_targets, reporters
 from broker.server.monitoring.shared_settings.feature_reports import resolve_names_if_due
 from broker.server.monitoring.status.metrics import count_next_page_of_members
 from broker.server.monitoring.status.unreadable_ledger_status import remember_outage_tolerance
@@ -76,6 +76,8 @@ from broker.wire.events import RoleChanged
 FLUSH_INTERVAL_MS = 5_000
 SLOW_INTERVAL_MS = 1_000
 IDLE_INTERVAL_MS_MAX = 5_000
+CALM_MEMBER_INTERVALS = 3
+"""How many idle intervals a calm member sleeps. It has no election timers."""
 ADDRESS_CHECK_INTERVAL_MS = 15_000
 PRUNE_INTERVAL_MS = 600_000
 REPLY_RETENTION_S = 86_400
@@ -112,7 +114,8 @@ class PeriodicTasks:
     def get_idle_deadline_ms(self, last_run_ms: Millis, now_ms: Millis) -> int:
         """Return when the tasks must run again if nothing changes. It may be in the past.
 
-        A task whose timer is not listed here runs up to `IDLE_INTERVAL_MS_MAX` late.
+        A task whose timer is not listed here runs up to `IDLE_INTERVAL_MS_MAX` late, and on a
+        calm member `CALM_MEMBER_INTERVALS` times that.
         """
         subsystems = self._subsystems
         core = subsystems.core
@@ -124,15 +127,45 @@ class PeriodicTasks:
             or subsystems.status.member_counter.after is not None
         ):
             return now_ms
-        # Joining only writes the membership file, so nothing else would wake the broker.
-        has_joined = subsystems.node.membership is not None
-        return min(
-            last_run_ms + (self._idle_ms if has_joined else SLOW_INTERVAL_MS),
-            get_failover_deadline_ms(subsystems.failover, now_ms, self._idle_ms),
+        deadlines_ms = (
+            self._get_routine_deadline_ms(last_run_ms, now_ms),
             *subsystems.processes.workers.list_heartbeat_deadlines_ms(),
             *(waiting.deadline_ms for waiting in core.waiting.values()),
             *(poll.until_ms for poll in polls.values()),
         )
+        return min(deadlines_ms)
+
+    def _get_routine_deadline_ms(self, last_run_ms: Millis, now_ms: Millis) -> int:
+        subsystems = self._subsystems
+        if subsystems.node.membership is None:
+            # Joining only writes the membership file, so nothing else would wake the broker.
+            return last_run_ms + min(self._idle_ms, SLOW_INTERVAL_MS)
+        if self._is_calm_member():
+            return min(
+                last_run_ms + CALM_MEMBER_INTERVALS * self._idle_ms,
+                max(self._next_address_check_ms, self._next_flush_ms),
+                verdict.get_deadline_ms(subsystems.status),
+            )
+        return min(
+            last_run_ms + self._idle_ms,
+            get_failover_deadline_ms(subsystems.failover, now_ms, self._idle_ms),
+        )
+
+    def _is_calm_member(self) -> bool:
+        """Return whether this is a plain member with no problem to time and no alerts to send.
+
+        The alert scan would take a calm member's sleep for a suspend, and hold alerts back.
+        """
+        subsystems = self._subsystems
+        node = subsystems.node
+        if not verdict.is_calm_member(subsystems.status) or node.mesh_view.nominated:
+            return False
+        sends_alerts = (
+            subsystems.core.settings.notify.configured_target_names
+            or subsystems.notifications.watch.offer is not None
+            or lent_targets.get(subsystems.sharing) is not None
+        )
+        return not sends_alerts and not has_evidence_of_clock_skew(node, wall_clock_s())
 
     def _run_due_tasks(self, batch: Batch, now_ms: Millis, now: UnixSeconds) -> None:
         subsystems = self._subsystems

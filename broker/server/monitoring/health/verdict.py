@@ -142,6 +142,17 @@ def assess_if_due(health: HealthState, at: Moment) -> HealthVerdict | None:
         return None
 
 
+def get_deadline_ms(health: HealthState) -> int:
+    """Return when a whole interval will have passed since the last periodic assessment."""
+    return health.next_assessment_ms + _get_interval_ms(health) // 10
+
+
+def is_calm_member(health: HealthState) -> bool:
+    """Return whether this is a plain member that had no problem, and has not changed since."""
+    is_member = health.node.role == "member"
+    return is_member and not health.found and _get_own_inputs(health) == health.own_inputs
+
+
 def _get_own_inputs(health: HealthState) -> object:
     """A member assesses rarely, or runs only briefly, so it reacts when one of these changes."""
     node = health.node

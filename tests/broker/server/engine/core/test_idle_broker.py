@@ -1,20 +1,25 @@
 """An idle broker sleeps until its next deadline and does not write to the disk."""
 
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from broker.common.clock import boottime_ms, wall_clock_s
 from broker.common.errors import StorageError
 from broker.common.runtime import last_tick
+from broker.common.settings.loading import parse_settings
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.loop import BUSY_MS, TICK_MS, BrokerLoop
+from broker.server.engine.node.logic.clock import BOOT_GRACE_MS
 from broker.server.engine.peers.presence import RESAVE_INTERVAL_MS
 from broker.server.holders.roster.members import get_revocation_propagation
 from broker.server.periodic import IDLE_INTERVAL_MS_MAX
 from broker.wire.events import WorkAvailable
 from broker.wire.hosts.enrollment import CreateInvite
 from broker.wire.ids import Service
+from broker.wire.monitoring.problems import ProblemCode, build_problem
 from broker.wire.node import GetNode
 from tests.support.mesh.failover_helpers import MakeMesh
 from tests.support.mesh.fake_sockets import make_broker_loop_with_fake_sockets
@@ -95,6 +100,90 @@ def test_idle_standby_takes_over_as_soon_as_the_grace_period_ends(mesh: InProces
         assert boottime_ms() < due_ms + TICK_MS
         sleep_until_next_tick(loop, mesh.clock)
         mesh.send_heartbeats(mesh["cedar"])
+
+
+@pytest.fixture
+def idle_member(make_mesh: MakeMesh, monkeypatch) -> tuple[InProcessMesh, BrokerLoop]:
+    # No worker runs here, which a member would report and wait for.
+    monkeypatch.setattr(
+        "broker.server.monitoring.health.findings._iter_process_warnings", lambda *_: ()
+    )
+    mesh = make_mesh("birch", failover={"tick": "5s", "grace": "30s"})
+    mesh.run(5000)
+    workers = mesh["birch"].broker.subsystems.processes.workers
+    workers.list_heartbeat_deadlines_ms, workers.update_liveness = list, lambda _: ()
+    loop, _, _ = make_broker_loop_with_fake_sockets(mesh["birch"].broker)
+    run_until_idle(loop, mesh.clock)
+    return mesh, loop
+
+
+def list_sleeps_ms(mesh: InProcessMesh, loop: BrokerLoop) -> list[int]:
+    sleeps_ms: list[int] = []
+    while sum(sleeps_ms) < 120_000:
+        mesh["atlas"].tick()
+        mesh.send_heartbeats(mesh["birch"])
+        sleeps_ms.append(sleep_until_next_tick(loop, mesh.clock))
+    return sleeps_ms
+
+
+def test_calm_member_sleeps_for_up_to_15_seconds(idle_member) -> None:
+    assert max(list_sleeps_ms(*idle_member)) == 15_000
+
+
+def test_calm_member_checks_its_addresses_and_its_health_in_time(idle_member, monkeypatch) -> None:
+    mesh, loop = idle_member
+    checks_ms, assessments_ms = [], []
+    monkeypatch.setattr(
+        "broker.server.periodic.refresh_advertised_addresses",
+        lambda node, _: node.host == "birch" and checks_ms.append(boottime_ms()),
+    )
+    monkeypatch.setattr(
+        "broker.server.periodic.record_own_reports",
+        lambda node, *_, **__: node.host == "birch" and assessments_ms.append(boottime_ms()),
+    )
+    for busy_ms in range(5000, 35_000, 5000):  # each shifts the ticks against the timers
+        loop._busy_until_ms = boottime_ms() + busy_ms
+        list_sleeps_ms(mesh, loop)
+    assert max(after - before for before, after in pairwise(checks_ms)) <= 20_000
+    assert max(after - before for before, after in pairwise(assessments_ms)) <= 31_000
+
+
+def test_member_with_a_problem_keeps_the_short_interval(idle_member, monkeypatch) -> None:
+    problem = build_problem(ProblemCode.PROCESS_DOWN, "renewal is down")
+    monkeypatch.setattr(
+        "broker.server.monitoring.health.findings._iter_process_warnings", lambda *_: (problem,)
+    )
+    list_sleeps_ms(*idle_member)
+    assert max(list_sleeps_ms(*idle_member)) == IDLE_INTERVAL_MS_MAX
+
+
+def test_idle_member_with_alert_targets_does_not_seem_suspended(idle_member) -> None:
+    """After a suspend, a node holds its alerts back for a grace period."""
+    mesh, _ = idle_member
+    subsystems = mesh["birch"].broker.subsystems
+    notify = parse_settings({"notify": {"webhook": "https://127.0.0.1/alerts"}}, "").notify
+    subsystems.core.settings = replace(subsystems.core.settings, notify=notify)
+    list_sleeps_ms(*idle_member)
+    awake_ms = subsystems.notifications.cursor.awake_ms
+    list_sleeps_ms(*idle_member)
+    assert subsystems.notifications.cursor.awake_ms == awake_ms
+
+
+@pytest.mark.parametrize("news", ["clock jump", "failed renewal"])
+def test_bad_news_shortens_a_calm_members_sleep(idle_member, news, monkeypatch) -> None:
+    mesh, loop = idle_member
+    mesh.clock.advance(BOOT_GRACE_MS)
+    list_sleeps_ms(mesh, loop)
+    assert any(
+        sleep_until_next_tick(loop, mesh.clock) and loop._compute_poll_timeout_ms() > 6000
+        for _ in range(10)
+    )
+    if news == "clock jump":
+        monkeypatch.setattr("broker.server.periodic.wall_clock_s", lambda: wall_clock_s() + 3600)
+    else:
+        mesh["birch"].broker.subsystems.renewal.own_failure = "unreachable"
+    loop.process_one_batch(())  # as for a worker's heartbeat
+    assert loop._compute_poll_timeout_ms() <= IDLE_INTERVAL_MS_MAX
 
 
 @pytest.mark.long
