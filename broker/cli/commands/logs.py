@@ -11,9 +11,9 @@ import click
 
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandWithGlobalOptions, pass_session
+from broker.common import log_reader
 from broker.common.errors import NotFoundError
-from broker.common.runtime import log_reader
-from broker.common.runtime.log_reader import LEVELS, READ_BYTES_MAX, SUPERVISORD, LogReader
+from broker.common.log_reader import LEVELS, READ_BYTES_MAX, SUPERVISORD, LogReader
 
 BYTES_PER_LINE = 2_048
 """How much of a file's end is read for each line to show, unless lines are filtered."""

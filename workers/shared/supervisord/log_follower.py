@@ -11,11 +11,11 @@ import signal
 import sys
 from pathlib import Path
 
+from broker.common import log_reader
 from broker.common.clock import boottime_ms
 from broker.common.display.formatting import escape_for_terminal
 from broker.common.errors import StorageError
-from broker.common.runtime import log_reader
-from broker.common.runtime.log_reader import LogEntry, LogReader
+from broker.common.log_reader import LogEntry, LogReader
 from broker.common.runtime.parent_death import die_with_parent
 from broker.common.runtime.process_handle import ProcessHandle
 from broker.wire.monitoring.problems import ProblemCode

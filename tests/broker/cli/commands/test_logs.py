@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from broker.common.log_reader import LogReader
 from broker.common.runtime.exit_codes import Exit
-from broker.common.runtime.log_reader import LogReader
 from broker.common.runtime.paths import Paths
 from tests.support.cli.cli_runner import Certmesh
 
