@@ -41,7 +41,7 @@ class LogFollower:
         for reader in self._readers.values():
             reader.skip_to_end()
         self._retry_at_ms: dict[Path, int] = {}
-        self._problems: list[dict[str, str]] = []
+        self._problems: dict[Path, dict[str, str]] = {}
         self._pid = 0
 
     def start(self, descriptors: int) -> None:
@@ -74,8 +74,9 @@ class LogFollower:
                 self._readers[file] = LogReader(file)
         for entry in log_reader.merge(map(self._read, self._readers), log_reader.LEVELS):
             if self._as_json and self._problems:
-                sys.stdout.write(log_reader.format_json(entry, problems=self._problems) + "\n")
-                self._problems = []
+                problems = list(self._problems.values())
+                sys.stdout.write(log_reader.format_json(entry, problems=problems) + "\n")
+                self._problems.clear()
             else:
                 log_reader.print_entries([entry], as_json=self._as_json)
         sys.stdout.flush()
@@ -89,9 +90,8 @@ class LogFollower:
         except StorageError as error:
             self._retry_at_ms[file] = boottime_ms() + RETRY_MS
             sys.stderr.write(f"warning: {escape_for_terminal(error.detail)}\n")
-            problem = {"code": ProblemCode.LOG_UNREADABLE, "text": error.detail, "subject": ""}
-            if problem not in self._problems:
-                self._problems.append(problem)
+            code = ProblemCode.LOG_UNREADABLE
+            self._problems[file] = {"code": code, "text": error.detail, "subject": ""}
             return []
 
     def _run_and_exit(self, parent: int, descriptors: int) -> None:
