@@ -143,6 +143,7 @@ def test_calm_member_checks_its_addresses_and_its_health_in_time(idle_member, mo
     )
     for busy_ms in range(5000, 35_000, 5000):  # each shifts the ticks against the timers
         loop._busy_until_ms = boottime_ms() + busy_ms
+        loop._next_tick_ms = boottime_ms()
         list_sleeps_ms(mesh, loop)
     assert max(after - before for before, after in pairwise(checks_ms)) <= 20_000
     assert max(after - before for before, after in pairwise(assessments_ms)) <= 31_000
