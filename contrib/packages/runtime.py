@@ -18,7 +18,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from broker.common.runtime.version import DISTRIBUTION
-from contrib.packages import elf, licenses, openssl, targets, tools
+from contrib.packages import bytecode, elf, licenses, openssl, targets, tools
 from contrib.packages.targets import PREFIX, SITE_PACKAGES, STDLIB, BuildError, Target
 
 # The host's libpq cannot be used, because it would be linked to the bundled libssl.
@@ -48,7 +48,7 @@ def prepare(target: Target) -> Path:
     uses_locked_openssl = openssl.is_lock_supported(target, today)
     requirements = _select_requirements()
     modules = (elf.__file__, licenses.__file__, openssl.__file__, targets.__file__)
-    files = (targets.CONDA_LOCK, __file__, *modules)
+    files = (targets.CONDA_LOCK, __file__, bytecode.__file__, *modules)
     inputs = requirements + "".join(Path(file).read_text(encoding="utf-8") for file in files)
     assemble = partial(_assemble, target, requirements, uses_locked_openssl=uses_locked_openssl)
     name = f"package-runtime-{target.name}"
@@ -172,9 +172,8 @@ def check_binaries(runtime: Path) -> None:
 def compile_bytecode(native: Path, runtime: Path) -> None:
     """Compile the modules in `runtime` with the Python in `native`. Bytecode is portable."""
     # It is never checked against the source, because only the package manager writes there.
-    command = (native / "bin/python3", "-IB", "-m", "compileall", "-qf", "-x", "/lexers/")
-    options = ("--invalidation-mode", "unchecked-hash", "-s", runtime, "-p", f"/{PREFIX}")
-    subprocess.run((*command, *options, runtime / "lib"), check=True)
+    command = (native / "bin/python3", "-IB", bytecode.__file__, runtime / "lib")
+    subprocess.run((*command, "--installed-as", f"/{PREFIX}/lib"), check=True)
 
 
 def normalize_modes(directory: Path) -> None:

@@ -8,6 +8,7 @@ import sys
 
 import pytest
 
+from tests.support.packaging import docstring_texts
 from tests.support.polling import eventually
 from tests.system.container.podman import (
     CONTRIB,
@@ -226,3 +227,13 @@ def test_image_has_no_compiler_and_no_test_or_build_tools():
     assert {"broker", "psycopg"} <= names
     assert not names & {"pytest", "mypy", "ruff", "pip", "hatchling", "tests"}
     assert not [name for name in names if name.startswith("/")]
+
+
+def test_image_lacks_docstrings_but_has_the_help_and_openapi_documents_of_the_source(tmp_path):
+    python = ("podman", "run", "--rm", "--network=none", "--entrypoint=python")
+    documented = run(*python, IMAGE, "-Ic", docstring_texts.LIST_DOCUMENTED).stdout
+    assert documented.split() == ["False"] * 3
+    docstring_texts.copy_program(create_directory(tmp_path / "texts"))
+    mount = (f"--volume={tmp_path}/texts:/texts:ro", "--workdir=/texts")
+    output = run(*python, *mount, IMAGE, *docstring_texts.ARGUMENTS).stdout
+    docstring_texts.assert_same_as_source(output)
