@@ -78,5 +78,8 @@ fi
 /usr/bin/certmesh
 /usr/lib/certmesh
 /usr/lib/systemd/system/certmesh.service
+/usr/share/bash-completion
 /usr/share/doc/certmesh
+/usr/share/fish
 /usr/share/man/man1/*
+/usr/share/zsh

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from broker.cli.commands.completion import SCRIPTS
 from contrib import project_urls
 from contrib.packages import timestamp
 from contrib.packages.targets import CHECKOUT, GLIBC_MINOR, HERE, PREFIX, Target
@@ -30,6 +31,7 @@ def pack_deb(tree: Path, target: Target, release: str, out: Path, *, compress: b
     with _link_copy(tree) as copy:
         put(copy / "usr/share/doc/certmesh/copyright", (DEBIAN / "copyright").read_bytes())
         put(copy / "usr/share/lintian/overrides/certmesh", (DEBIAN / "overrides").read_bytes())
+        _put_completions(copy, zsh_dir="vendor-completions")
         sums = []
         size_bytes = 0
         for path in sorted(copy.rglob("*"), key=str):
@@ -67,7 +69,8 @@ def _render_control(target: Target, release: str, size_bytes: int) -> str:
 def pack_rpm(tree: Path, target: Target, release: str, out: Path, *, compress: bool) -> Path:
     file = out / f"certmesh-{release}.{target.machine}.rpm"
     version, _, revision = release.partition("-")
-    with tempfile.TemporaryDirectory(dir=tree.parent) as work:
+    with _link_copy(tree) as copy, tempfile.TemporaryDirectory(dir=tree.parent) as work:
+        _put_completions(copy, zsh_dir="site-functions")
         macros = {
             **dict.fromkeys(("_topdir", "_dbpath", "_tmppath"), work),
             "_rpmdir": out.resolve(),
@@ -77,7 +80,7 @@ def pack_rpm(tree: Path, target: Target, release: str, out: Path, *, compress: b
             "certmesh_revision": revision,
             "glibc": GLIBC_MINOR,
             "prerm": DEBIAN / "prerm",
-            "tree": tree,
+            "tree": copy,
         }
         if source := project_urls.read().source:
             macros["certmesh_url"] = source
@@ -91,10 +94,24 @@ def pack_tar(tree: Path, target: Target, release: str, out: Path, *, compress: b
     file = out / f"certmesh-{release}-linux-{target.name}.tar{'.gz' if compress else ''}"
     with _link_copy(tree) as copy:
         put(copy / PREFIX / "bin/certmesh", MOVABLE_LAUNCHER, 0o755)
+        _put_completions(copy, zsh_dir="site-functions")
         (copy / "usr/share").rename(copy / PREFIX / "share")
         options = ("--owner=0", "--group=0", "--sort=name", "--auto-compress")
         _run("tar", *options, "-cf", file, "-C", copy / PREFIX.parent, PREFIX.name)
     return file
+
+
+def _put_completions(tree: Path, *, zsh_dir: str) -> None:
+    """Add the shells' completion scripts. Debian's zsh looks in another directory than others."""
+    files = {
+        "bash": Path("bash-completion/completions/certmesh"),
+        "zsh": Path("zsh", zsh_dir, "_certmesh"),
+        "fish": Path("fish/vendor_completions.d/certmesh.fish"),
+    }
+    for shell, file in files.items():
+        put(tree / "usr/share" / file, SCRIPTS[shell].encode())
+        for directory in file.parents:  # whatever the umask is; zsh ignores a group-writable one
+            (tree / "usr/share" / directory).chmod(0o755)
 
 
 @contextmanager

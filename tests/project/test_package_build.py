@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from contrib.packages import elf, formats, licenses, runtime, targets, timestamp, tools, tree
+from tests.support.services.third_party_programs import find_program_or_skip_test
 
 
 def test_both_architectures_lock_the_same_components_by_hash():
@@ -66,6 +67,23 @@ def test_debian_package_does_not_depend_on_when_its_files_were_written(tmp_path,
         packages.add(deb.read_bytes())
     (package,) = packages
     assert package.split()[2] == b"%d" % source_time  # in the header of the first member
+
+
+@pytest.mark.parametrize(
+    ("pack", "lister", "share", "zsh_dir"),
+    [
+        (formats.pack_deb, ("dpkg-deb", "-c"), "/usr/share", "vendor-completions"),
+        (formats.pack_tar, ("tar", "-tvf"), "certmesh/share", "site-functions"),
+    ],
+)
+def test_package_has_completion_for_each_shell(tmp_path, pack, lister, share, zsh_dir):
+    program = find_program_or_skip_test(lister[0])
+    tree.put(tmp_path / "tree/usr/bin/certmesh", b"content")
+    file = pack(tmp_path / "tree", targets.TARGETS["amd64"], "1-1", tmp_path, compress=False)
+    listed = subprocess.check_output([program, *lister[1:], file], text=True)
+    assert f"{share}/bash-completion/completions/certmesh\n" in listed
+    assert f"{share}/fish/vendor_completions.d/certmesh.fish\n" in listed
+    assert f"{share}/zsh/{zsh_dir}/_certmesh\n" in listed
 
 
 def test_source_date_epoch_replaces_the_time_of_the_commit(monkeypatch):

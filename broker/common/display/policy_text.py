@@ -140,3 +140,4 @@ _PARSERS: Mapping[str, tuple[str, Callable[[str], Any]]] = {
     "crl_url": ("crl_url", lambda text: "" if text == NONE else text),
     "host_domain": ("host_domain", lambda text: "" if text == NONE else text),
 }
+POLICY_KEYS = tuple(_PARSERS)

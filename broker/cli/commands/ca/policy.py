@@ -6,7 +6,7 @@ from broker.cli.context import CLIContext
 from broker.cli.node.crl_url import confirm_crl_url_works
 from broker.cli.options import CommandGroup, pass_session
 from broker.cli.terminal.json_output import to_json_value
-from broker.common.display.policy_text import format_policy_items, parse_policy_patch
+from broker.common.display.policy_text import POLICY_KEYS, format_policy_items, parse_policy_patch
 from broker.common.runtime.exit_codes import Exit
 from broker.wire.authority.policy import GetPolicy, PolicyView, SetPolicy
 from broker.wire.monitoring.problems import list_received
@@ -47,8 +47,14 @@ def show(ctx: CLIContext) -> int:
     return Exit.ATTENTION if view.outside_total else Exit.OK
 
 
+def _complete_keys(_ctx: click.Context, _param: click.Parameter, started: str) -> list[str]:
+    return [f"{key}=" for key in POLICY_KEYS if key.startswith(started)]
+
+
 @policy.command("set")
-@click.argument("words", nargs=-1, required=True, metavar="KEY=VALUE...")
+@click.argument(
+    "words", nargs=-1, required=True, metavar="KEY=VALUE...", shell_complete=_complete_keys
+)
 @click.option(
     "--dry-run", is_flag=True, help="Show the changes and affected hosts without applying them."
 )

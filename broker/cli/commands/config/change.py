@@ -30,8 +30,23 @@ from broker.wire.monitoring.problems import ProblemCode
 dry_run_option = click.option("--dry-run", is_flag=True, help="Validate without changing anything.")
 
 
+def _complete_keys(_ctx: click.Context, _param: click.Parameter, started: str) -> list[str]:
+    return [name for name in get_setting_types() if name.startswith(started)]
+
+
+def _complete_assignments(ctx: click.Context, param: click.Parameter, started: str) -> list[str]:
+    """Complete the first key. A later word may be a value, such as a file."""
+    return [] if ctx.params["words"] else _complete_keys(ctx, param, started)
+
+
 @click.command("set", cls=CommandWithGlobalOptions)
-@click.argument("words", nargs=-1, required=True, metavar="KEY VALUE | KEY=VALUE...")
+@click.argument(
+    "words",
+    nargs=-1,
+    required=True,
+    metavar="KEY VALUE | KEY=VALUE...",
+    shell_complete=_complete_assignments,
+)
 @dry_run_option
 @pass_session
 def set_(ctx: CLIContext, *, words: tuple[str, ...], dry_run: bool) -> None:
@@ -50,7 +65,7 @@ def set_(ctx: CLIContext, *, words: tuple[str, ...], dry_run: bool) -> None:
 
 
 @click.command(cls=CommandWithGlobalOptions)
-@click.argument("keys", nargs=-1, required=True, metavar="KEY...")
+@click.argument("keys", nargs=-1, required=True, metavar="KEY...", shell_complete=_complete_keys)
 @dry_run_option
 @pass_session
 def unset(ctx: CLIContext, *, keys: tuple[str, ...], dry_run: bool) -> None:

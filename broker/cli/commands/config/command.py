@@ -46,8 +46,12 @@ def config() -> None:
     """Show, change and validate settings."""
 
 
+def _complete_sections(_ctx: click.Context, _param: click.Parameter, started: str) -> list[str]:
+    return [name for name in Settings.__struct_fields__ if name.startswith(started)]
+
+
 @config.command()
-@click.argument("section", required=False, default="")
+@click.argument("section", required=False, default="", shell_complete=_complete_sections)
 @click.option("--origin", is_flag=True, help="Show where each value comes from.")
 @setting_override_option
 @pass_session

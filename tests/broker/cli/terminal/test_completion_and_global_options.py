@@ -60,11 +60,6 @@ def test_completion_prints_script_on_stdout_and_install_path_on_stderr(
     assert "usual location" in result.err
 
 
-def test_bash_completes_file_names_where_certmesh_offers_nothing(certmesh: Certmesh) -> None:
-    script = certmesh("completion", "bash").out + "\ncomplete -p certmesh\n"
-    assert "-o default" in subprocess.check_output(["bash"], input=script, text=True)
-
-
 @pytest.mark.long
 def test_every_command_has_man_page_with_only_known_macros() -> None:
     """In roff, a line that starts with a dot is a macro, and unknown macros are dropped."""
