@@ -4,11 +4,14 @@ import os
 import signal
 import subprocess
 import sys
+import tempfile
+from pathlib import Path
 from types import FrameType
 
 from bench import (
     acme,
     backup_copies,
+    baseline,
     failover,
     fleet,
     last_release,
@@ -38,6 +41,8 @@ BENCHMARKS = {
     "years": ledger_growth.measure,
     "copies": backup_copies.measure,
 }
+PACKAGED = frozenset({"release", "lists"})
+"""The benchmarks whose nodes run from packages."""
 FAILURES = (OSError, RuntimeError, TypeError, subprocess.SubprocessError)
 """Errors that fail one benchmark: a timeout, a crashed process or an error reply."""
 BENCHMARK_TIMEOUT_S = 1200
@@ -57,9 +62,14 @@ def main(args: list[str]) -> int:
             f"unknown benchmark: {', '.join(unknown)}; choose from {', '.join(BENCHMARKS)}\n"
         )
         return 2
+    names = names or list(BENCHMARKS)
+    return _run(names) if ISOLATED_VARIABLE in os.environ else _run_isolated(names)
+
+
+def _run(names: list[str]) -> int:
     signal.signal(signal.SIGALRM, _raise_timeout)
     has_failed = False
-    for name in names or BENCHMARKS:
+    for name in names:
         sys.stderr.write(f"measuring {name} ...\n")
         signal.alarm(BENCHMARK_TIMEOUT_S)
         try:
@@ -68,27 +78,31 @@ def main(args: list[str]) -> int:
             sys.stderr.write(f"{name} failed: {error}\n")
             has_failed = True
         else:
-            report.save(name, results)
+            python = baseline.get_pythons()[0] if name in PACKAGED else sys.executable
+            report.save(name, results, python)
             print(report.format_results_table(results), flush=True)
         finally:
             signal.alarm(0)
     return 1 if has_failed else 0
 
 
-def _reexec_isolated() -> None:
+def _run_isolated(names: list[str]) -> int:
     """Run again in a network namespace, where nodes can use mDNS as they do by default.
 
     The system's OpenSSL configuration is disabled too. Some prefer P-384, which doubles the time of
     a handshake.
     """
-    if ISOLATED_VARIABLE in os.environ:
-        return
     environment = {**os.environ, ISOLATED_VARIABLE: "1", "OPENSSL_CONF": os.devnull}
     environment.pop("PYTHONDONTWRITEBYTECODE", None)  # an installed node does not compile its code
     unshare = ["unshare", "--net", *(["--map-root-user"] if os.geteuid() else [])]
     script = ["sh", "-c", f'{NETWORK_SETUP} && exec "$@"', "sh"]
-    command = [*unshare, *script, sys.executable, "-m", "bench", *sys.argv[1:]]
-    os.execvpe("unshare", command, environment)  # noqa: S606 (re-executes this program)
+    command = [*unshare, *script, sys.executable, "-m", "bench", *names]
+    with tempfile.TemporaryDirectory(prefix="cm-packages-") as packages:
+        if PACKAGED.intersection(names):  # here, because the namespace can download nothing
+            sys.stderr.write("laying out the packages ...\n")
+            baseline.lay_out_packages(Path(packages))
+            environment[baseline.DIRECTORY_VARIABLE] = packages
+        return subprocess.run(command, env=environment, check=False).returncode
 
 
 def _raise_timeout(_number: int, _frame: FrameType | None) -> None:
@@ -96,5 +110,4 @@ def _raise_timeout(_number: int, _frame: FrameType | None) -> None:
 
 
 if __name__ == "__main__":
-    _reexec_isolated()
     sys.exit(main(sys.argv[1:]))

@@ -1,37 +1,41 @@
-"""The release that benchmarks compare against."""
+"""This checkout and the release that it is compared with, each as its own package installs it."""
 
-import compileall
-import contextlib
+import os
 import subprocess
-import sysconfig
+import sys
 import tempfile
-import venv
-from collections.abc import Iterator
 from pathlib import Path
 
+from contrib.packages.targets import CHECKOUT, PREFIX
+
 LAST_RELEASE = "3490177"
+DIRECTORY_VARIABLE = "BENCH_PACKAGES"
+"""Names the directory that `lay_out_packages` has filled."""
+_LAY_OUT = (
+    "import pathlib, sys; from contrib.packages import targets, tree; "
+    "tree.lay_out(pathlib.Path(sys.argv[1]), targets.find_native())"
+)
 
 
-@contextlib.contextmanager
-def install(commit: str = LAST_RELEASE) -> Iterator[str]:
-    """Yield a Python that runs the baseline release with this environment's libraries.
-
-    PYTHONPATH would not do, because it stops supervisord from forking its programs.
+def lay_out_packages(directory: Path) -> None:
+    """Lay out both packages, each with its own build code. The first call downloads their Python.
 
     Raises:
         RuntimeError: The Git history lacks the release.
     """
-    command = ["git", "archive", commit, "broker", "workers", "supervisord.conf"]
-    archive = subprocess.run(command, capture_output=True, check=False)
+    command = ["git", "archive", LAST_RELEASE]
+    archive = subprocess.run(command, cwd=CHECKOUT, capture_output=True, check=False)
     if archive.returncode:
-        raise RuntimeError(f"this checkout lacks commit {commit}")
-    with tempfile.TemporaryDirectory() as directory:
-        subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
-        # A node that compiles its modules needs more memory, so neither release may have to.
-        for source in (directory, "broker", "workers"):
-            compileall.compile_dir(source, quiet=1)
-        environment = Path(directory, "venv")
-        venv.create(environment, symlinks=True)
-        (packages,) = environment.glob("lib/*/site-packages")
-        (packages / "baseline.pth").write_text(f"{directory}\n{sysconfig.get_path('purelib')}\n")
-        yield str(environment / "bin" / "python")
+        raise RuntimeError(f"this checkout lacks commit {LAST_RELEASE}; fetch the whole history")
+    with tempfile.TemporaryDirectory() as released:
+        subprocess.run(["tar", "-x", "-C", released], input=archive.stdout, check=True)
+        for name, source in (("new", CHECKOUT), ("old", Path(released))):
+            lay_out = [sys.executable, "-c", _LAY_OUT, str(directory / name)]
+            subprocess.run(lay_out, cwd=source, check=True)
+
+
+def get_pythons() -> tuple[str, str]:
+    """Return the bundled Python of this checkout's package, and that of the last release's."""
+    directory = Path(os.environ[DIRECTORY_VARIABLE])
+    new, old = (str(directory / name / PREFIX / "bin/python3") for name in ("new", "old"))
+    return new, old

@@ -54,13 +54,27 @@ class BenchNode:
 
     def certmesh(self, *args: str) -> dict[str, Any]:
         """Run a CLI command and return its JSON output. Exit status 3 (warnings) is accepted."""
-        home = {**os.environ, "CERTMESH_HOME": str(self.paths.home)}
-        command = [self.python, "-P", "-m", "broker.cli", "--operator", "bench", *args, "--json"]
-        done = subprocess.run(command, env=home, capture_output=True, text=True, check=False)
+        command = self._build_command("--operator", "bench", *args, "--json")
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
         if done.returncode not in (0, 3):
             raise RuntimeError(f"{args}: {done.stdout} {done.stderr}")
         answer: dict[str, Any] = json.loads(done.stdout.strip().splitlines()[-1])
         return answer
+
+    @contextlib.contextmanager
+    def restarted_as_in_container(self) -> Iterator[None]:
+        """Run the node with the command of the container image, and stop it on exit."""
+        self.certmesh("down")
+        command = self._build_command("up", "--foreground", "--wait-for-mesh", "--follow-logs")
+        with subprocess.Popen(command, stdout=subprocess.DEVNULL) as supervisord:
+            try:
+                wait_until((self.paths.run / "supervisord.pid").exists, "supervisord")
+                yield
+            finally:
+                supervisord.terminate()
+
+    def _build_command(self, *args: str) -> list[str]:
+        return [self.python, "-P", "-m", "broker.cli", "--home", str(self.paths.home), *args]
 
     def client(self, service: Service = Service.CONSOLE) -> RawBrokerClient:
         """Connect to this node's broker."""

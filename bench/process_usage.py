@@ -1,6 +1,7 @@
 """Read the memory, CPU and I/O usage of a process tree from /proc."""
 
 import re
+import resource
 import time
 from collections import Counter
 from pathlib import Path
@@ -18,26 +19,31 @@ def list_process_tree_pids(pid: int) -> list[int]:
     return [pid, *(member for child in children for member in list_process_tree_pids(int(child)))]
 
 
-def read_process_tree_pss_mb(pid: int) -> float:
-    """Return the tree's proportional set size, which counts shared pages once."""
-    return sum(_sum_smaps_fields_kb(member, "Pss") for member in list_process_tree_pids(pid)) / 1024
+def read_anonymous_memory_mb(pid: int) -> float:
+    """Return the tree's memory that no file backs, which the kernel cannot evict."""
+    pids = list_process_tree_pids(pid)
+    return sum(_sum_smaps_fields_kb(member, "Pss_Anon") for member in pids) / 1024
 
 
 def read_memory_mb(pid: int) -> float:
     """Return the PSS that the tree would have if no other program shared its files' pages."""
-    pids = list_process_tree_pids(pid)
     file_kb = Counter[str]()
-    for member in pids:
+    for member in list_process_tree_pids(pid):
         mappings = _FILE_MAPPING.findall(Path(f"/proc/{member}/smaps").read_text())
         file_kb |= Counter({key: int(rss) - int(anonymous) for key, rss, anonymous in mappings})
-    anonymous_kb = sum(_sum_smaps_fields_kb(member, "Pss_Anon") for member in pids)
-    return (anonymous_kb + file_kb.total()) / 1024
+    return read_anonymous_memory_mb(pid) + file_kb.total() / 1024
 
 
 def live_processes_cpu_time_s(pid: int) -> float:
     """Return the CPU time of the running processes, with nanosecond resolution."""
     # This is the clock ID that clock_getcpuclockid(3) returns. It includes exited threads.
     return sum(time.clock_gettime((~member << 3) | 2) for member in list_process_tree_pids(pid))
+
+
+def read_children_cpu_time_s() -> float:
+    """Return the CPU time of this process's descendants that have exited and were waited for."""
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return usage.ru_utime + usage.ru_stime
 
 
 def read_disk_writes_mb(pid: int) -> float:

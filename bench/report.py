@@ -15,12 +15,17 @@ RESULTS = Path(__file__).with_name("results.json")
 
 
 class BenchmarkResult(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The median of `runs` samples, their lowest and highest, and the target for the median."""
+    """A figure from one run of a benchmark, with its target.
+
+    Attributes:
+        value: The only sample, or the median if there are several.
+        spread: The lowest and the highest sample.
+    """
 
     name: str
     value: float
     unit: str
-    runs: int
+    samples: int
     spread: tuple[float, float]
     at_most: float | None = None
     at_least: float | None = None
@@ -62,7 +67,7 @@ def summarize_samples(
 def format_results_table(rows: Sequence[BenchmarkResult]) -> str:
     return "\n".join(
         f"{row.name:30} {row.value:10g} {row.unit:4} {row.spread[0]:g} .. {row.spread[1]:g} "
-        f"({row.runs})  {row.target}{', MISSED' if row.misses_target else ''}"
+        f"({row.samples})  {row.target}{', MISSED' if row.misses_target else ''}"
         for row in rows
     )
 
@@ -72,9 +77,9 @@ def read() -> dict[str, BenchmarkRun]:
     return msgspec.json.decode(RESULTS.read_bytes(), type=dict[str, BenchmarkRun])
 
 
-def save(benchmark: str, results: list[BenchmarkResult]) -> None:
-    """Replace the saved run of one benchmark."""
-    run = BenchmarkRun(get_release(), _get_commit(), _describe_machine(), results)
+def save(benchmark: str, results: list[BenchmarkResult], python: str) -> None:
+    """Replace the saved run of one benchmark, whose nodes ran on the interpreter `python`."""
+    run = BenchmarkRun(get_release(), _get_commit(), _describe_machine(python), results)
     content = msgspec.json.encode(dict(sorted((read() | {benchmark: run}).items())))
     RESULTS.write_bytes(msgspec.json.format(content) + b"\n")
 
@@ -89,7 +94,8 @@ def _get_commit() -> str:
     return subprocess.run(command, capture_output=True, text=True, check=False).stdout.strip()
 
 
-def _describe_machine() -> str:
+def _describe_machine(python: str) -> str:
     model = re.search(r"^model name\s*: (.+)$", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
     processor = model[1] if model else platform.machine()
-    return f"{os.cpu_count()} cores ({processor}) with Python {platform.python_version()}"
+    version = subprocess.check_output([python, "--version"], text=True).strip()
+    return f"{os.cpu_count()} cores ({processor}) with {version}"

@@ -26,10 +26,10 @@ ROUNDS = 21
 
 def compare() -> list[BenchmarkResult]:
     """Alternate short rounds, so that other load slows both releases alike."""
+    new_python, old_python = baseline.get_pythons()
     with (
-        baseline.install() as python,
-        running_primary_and_member(members=(), python=python, network="10.99.1") as (old,),
-        running_primary_and_member(members=(), network="10.99.0") as (new,),
+        running_primary_and_member(members=(), python=old_python, network="10.99.1") as (old,),
+        running_primary_and_member(members=(), python=new_python, network="10.99.0") as (new,),
     ):
         old_headers = _make_devices(old)
         new_headers = _make_devices(new)

@@ -53,6 +53,11 @@ FLEET = {
     "fleet_failed_heartbeats": "Failed heartbeats",
 }
 RATIOS = {
+    "container_memory_ratio": "Anonymous memory of a member, started as the container image does",
+    "container_cpu_ratio": "Its CPU time when idle",
+    "cert_list_cpu_ratio": "CPU time of `certmesh cert list`",
+    "start_cpu_ratio": "CPU time of a member's start",
+    "rekey_cpu_ratio": "The primary's CPU time for a renewal with a new key",
     "renewal_ratio": "Renewal rate",
     "member_memory_ratio": "Memory of a member",
     "primary_memory_ratio": "Memory of a primary",
@@ -96,7 +101,7 @@ def _render_origin() -> str:
     origins = {f"release {run.release}, on {run.machine}" for run in report.read().values()}
     return (
         f"The figures were measured with {' and '.join(sorted(origins))}.\n"
-        "Each is the median of several runs, unless it is marked as from one run."
+        "Each benchmark ran once. A figure is a single sample, unless its row calls it a median."
     )
 
 
@@ -106,11 +111,7 @@ def _render_roles() -> str:
         (label, *(_format_value(results[f"{role}_{name}"][1]) for name in ROLE_FIGURES))
         for role, label in ROLES.items()
     )
-    table = render_markdown_table(
-        ("Idle node", "Memory", "Share of one core", "Daily writes"), rows
-    )
-    runs = min(results[f"{role}_{name}"][1].runs for role in ROLES for name in ROLE_FIGURES)
-    return f"{table}\n\nThese figures are from one run." if runs == 1 else table
+    return render_markdown_table(("Idle node", "Memory", "Share of one core", "Daily writes"), rows)
 
 
 def _render_headlines() -> str:
@@ -129,8 +130,8 @@ def _iter_rows(labels: dict[str, str]) -> Iterator[tuple[str, str, str]]:
         benchmark, result = results[name]
         miss = f" (missed: {result.target})" if result.misses_target else ""
         method = f"[{benchmark}](../contributing/benchmarks.md#{benchmark})"
-        if result.runs == 1:
-            method += ", one run"
+        if result.samples > 1:
+            method += f", median of {result.samples}"
         yield label, _format_value(result) + miss, method
 
 
