@@ -115,7 +115,7 @@ def test_seven_changes_survive_the_loss_of_the_only_key_holder(site):
     invite = site.ask("atlas", "invite create dune")["invite"]
     site.sh("dune", f"certmesh join '{invite}' --yes; certmesh up --timeout 3m")
     for change in (
-        "cert grant web --to birch --name web.home.arpa",
+        "cert grant web@birch --name web.home.arpa",
         "ca policy set leaf_lifetime=40d",
         "token create monitor",
         "enrollment close",
@@ -175,7 +175,7 @@ def test_older_backup_opens_a_gap_that_leads_to_the_newer_copy(site):
 def set_up_server(site, name):
     """Give a host an SSH login and two nginx sites, one protected. Return nginx's configuration."""
     for label in ("app", "wiki"):
-        site.sh("atlas", f"certmesh cert grant {label} --to {name} --name {name}-{label}.home.arpa")
+        site.sh("atlas", f"certmesh cert grant {label}@{name} --name {name}-{label}.home.arpa")
         site.sh(name, f"certmesh cert add {label} --to /etc/ssl/certmesh/{label} --reload nginx")
     check = f"--enable --listen 127.0.0.1:7700 --for nginx --site {name}-app.home.arpa"
     check += " --backend 2283"

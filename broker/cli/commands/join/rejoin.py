@@ -67,7 +67,7 @@ def _read_trust_records(service: ServiceFiles) -> dict[str, bytes]:
 
 def _format_grant(service: ServiceFiles) -> str:
     leaf = service.read_leaf()
-    words = ["certmesh", "cert", "grant", service.label, "--to", service.host]
+    words = ["certmesh", "cert", "grant", f"{service.label}@{service.host}"]
     for name in leaf.names if leaf else ("NAME",):
         words += ("--name", name)
     return shlex.join([*words, "--use", "client"] if service.read_use() == "client" else words)

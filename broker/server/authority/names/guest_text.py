@@ -10,9 +10,9 @@ Action = Literal["show", "revoke", "add", "remove"]
 _COMMANDS: dict[Action, tuple[str, str]] = {
     "show": ("cert show {service}@{host}", "device show {label}"),
     "revoke": ("cert revoke {service}@{host}", "device revoke {label}"),
-    "add": ("cert grant {service} --to {host} --name {name}", "device names {label} --add {name}"),
+    "add": ("cert grant {service}@{host} --name {name}", "device names {label} --add {name}"),
     "remove": (
-        "cert grant {service} --to {host} --remove-name {name}",
+        "cert grant {service}@{host} --remove-name {name}",
         "device names {label} --remove {name}",
     ),
 }

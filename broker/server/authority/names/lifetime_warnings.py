@@ -17,5 +17,5 @@ def iter_warnings(ledger: Ledger, old_s: int, new_s: int) -> Iterator[Problem]:
             ProblemCode.POLICY_SERVICE_LIFETIMES,
             "services that were granted with --lifetime or by an older release keep their "
             f"lifetime, such as {format_duration_floor(old_s)} for {fixed.label}; to change one: "
-            "certmesh cert grant SERVICE --to HOST --follow-policy",
+            "certmesh cert grant SERVICE@HOST --follow-policy",
         )

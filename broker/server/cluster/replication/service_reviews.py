@@ -28,7 +28,7 @@ def describe(
     hosts = {guest_text.get_host(ledger, one) for one in found}
     host = min(hosts) if len(hosts) == 1 else "HOST"
     subject = f"service {service.service} on {' or '.join(sorted(hosts))}"
-    grant = f"certmesh cert grant {service.service} --to {host}"
+    grant = f"certmesh cert grant {service.service}@{host}"
     if row.rule == "grant":
         options = shlex.join("--name" if word == "--add" else word for word in lost.value.split())
         summary = f"{subject} was changed on two primaries, and what {lost.by} added was lost"

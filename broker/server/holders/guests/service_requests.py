@@ -228,7 +228,7 @@ def _check_member_may_ask(guests: GuestState, caller: Caller, member: MemberRow)
         raise errors.ThrottledError(
             f"rate limit exceeded: {member.host} asked for the names of {REQUEST_QUOTA.burst} "
             "services in a short time",
-            hint=f"on the CA: certmesh cert grant SERVICE --to {member.host} --name NAME",
+            hint=f"on the CA: certmesh cert grant SERVICE@{member.host} --name NAME",
             retry_after_ms=REQUEST_QUOTA.every_ms,
         )
 
@@ -258,7 +258,7 @@ def _make_pending_error(
 
 
 def _make_denial(row: ApprovalRow, guest: GuestRow | None) -> errors.ApprovalDeniedError:
-    command = f"cert grant {row.host} --to {row.source}"
+    command = f"cert grant {row.host}@{row.source}"
     if not guest and decode_untagged_struct(row.csr, ServiceRequest).use == "client":
         command += " --use client"
     options = " ".join(f"--name {shlex.quote(name)}" for name in row.sans)

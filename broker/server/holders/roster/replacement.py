@@ -299,7 +299,7 @@ def _iter_check_steps(had: Duties) -> Iterator[ReplacementStep]:
 def _build_grant(
     ledger: Ledger, mesh: MeshRow, member: MemberRow, guest: GuestRow
 ) -> ReplacementStep:
-    words = ["cert", "grant", guest.service, "--to", member.host, *_repeat("--name", guest.names)]
+    words = ["cert", "grant", f"{guest.service}@{member.host}", *_repeat("--name", guest.names)]
     if guest.use != "server":
         words += ("--use", guest.use)
     if service_lifetimes.get_lifetime_s(ledger, guest) != mesh.policy.leaf_lifetime_s:

@@ -278,7 +278,7 @@ def _apply_objections(
         )
     if is_granted or (entry.state in {"failed", "stale"} and entry.step != "issue"):
         return entry  # a failure that affects clients already comes first
-    grant = f"certmesh cert grant {label} --to {host} --name NAME"
+    grant = f"certmesh cert grant {label}@{host} --name NAME"
     if (report := node.deployments.find_report(member_id, entry.name)) and report.is_client:
         grant += " --use client"
     hint = f"{grant}, with the names that certmesh cert list shows on {host}"

@@ -136,7 +136,7 @@ def suggest_fix_for_service(policy: Policy, label: str, host: str, lifetime_s: i
         return f"certmesh cert renew {shlex.quote(label)}, on {host}"
     return (
         f"its certificates last only {duration.format_duration_floor(lifetime_s)}; run "
-        f"certmesh cert grant {shlex.quote(label)} --to {host} with a longer --lifetime, or run "
+        f"certmesh cert grant {shlex.quote(label)}@{host} with a longer --lifetime, or run "
         f"{POLICY_SET_COMMAND} outage_budget={duration.format_duration_floor(planned_s)}"
     )
 

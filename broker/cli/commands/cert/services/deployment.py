@@ -324,7 +324,7 @@ def _require_deployed(
             raise certs.build_incomplete_error(ctx, summary, status)
         raise ConflictError(
             summary,
-            hint=f"run on the primary: certmesh cert grant {label} --to {service.host} "
+            hint=f"run on the primary: certmesh cert grant {label}@{service.host} "
             f"{output.format_repeated_option('--name', missing)}; then repeat this "
             "command",
         )

@@ -27,7 +27,7 @@ from tests.support.mesh.backup_helpers import (
 pytestmark = pytest.mark.long
 WEB = DeploymentReport("web", "installed", serial="ab", setup=ServiceSetup(units=("nginx",)))
 COMMANDS = (
-    "sudo certmesh cert grant web --to atlas --name wiki.home.arpa",
+    "sudo certmesh cert grant web@atlas --name wiki.home.arpa",
     "sudo certmesh cert add web --reload nginx",
 )
 

@@ -25,8 +25,8 @@ WEB = ServiceDescription(
 )
 SETUP = (
     "host names atlas --add files.home.arpa --yes",
-    "cert grant mqtt --to atlas --name mqtt.home.arpa --use client --lifetime 10d",
-    "cert grant web --to atlas --name wiki.home.arpa --name atlas.local --share",
+    "cert grant mqtt@atlas --name mqtt.home.arpa --use client --lifetime 10d",
+    "cert grant web@atlas --name wiki.home.arpa --name atlas.local --share",
 )
 
 
@@ -95,7 +95,7 @@ def test_command_that_probes_the_old_machines_address_says_so(make_mesh, certmes
     atlas = ("--home", str(home / "atlas"), "--yes")
     with running_console(mesh["atlas"].broker):
         for label in probes:
-            grant = f"cert grant {label} --to cedar --name {label}.home.arpa"
+            grant = f"cert grant {label}@cedar --name {label}.home.arpa"
             assert certmesh(*atlas, *grant.split()).status == Exit.OK
         mesh["cedar"].deployments = tuple(
             DeploymentReport(label, "installed", probes=targets, setup=WEB.setup)
@@ -119,7 +119,7 @@ def test_list_outlives_revocation_and_rejoining(make_mesh, certmesh, home):
     mesh = make_mesh("cedar")
     with running_console(mesh["atlas"].broker):
         for label in ("web", "retired"):
-            run(f"cert grant {label} --to cedar --name {label}.home.arpa")
+            run(f"cert grant {label}@cedar --name {label}.home.arpa")
         run("device revoke retired --reason unused")
         report = DeploymentReport("web", "installed", place=PLACE, setup=WEB.setup)
         mesh["cedar"].deployments = (report,)
@@ -143,7 +143,7 @@ def test_server_with_several_certificates_gets_all_files_before_its_first_reload
     atlas = ("--home", str(home / "atlas"), "--yes")
     with running_console(mesh["atlas"].broker):
         for label in units:
-            grant = f"cert grant {label} --to cedar --name {label}.home.arpa"
+            grant = f"cert grant {label}@cedar --name {label}.home.arpa"
             assert certmesh(*atlas, *grant.split()).status == Exit.OK
         mesh["cedar"].deployments = tuple(
             DeploymentReport(

@@ -242,7 +242,7 @@ def test_reclaim_prints_the_steps_for_the_services(open_mesh):
     replace_by_mistake(mesh)
     switch_off(mesh, "atlas")
     assert [step.command for step in mesh.reclaim().steps] == [
-        "certmesh cert grant web --to atlas --name web.home.arpa",
+        "certmesh cert grant web@atlas --name web.home.arpa",
         "certmesh cert renew web",
     ]
     assert list_problems(mesh[OLD], ProblemCode.RESTORE_SERVICES_REVOKED)

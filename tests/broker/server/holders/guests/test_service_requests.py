@@ -129,7 +129,7 @@ def test_denial_holds_until_the_request_would_have_expired(pair: InProcessMesh) 
     decide(pair, file_request(pair, WIKI), yes=False)
     with pytest.raises(ApprovalDeniedError) as denied:
         ask(pair, WIKI)
-    assert denied.value.hint.endswith(f"certmesh cert grant wiki --to birch --name {WIKI}")
+    assert denied.value.hint.endswith(f"certmesh cert grant wiki@birch --name {WIKI}")
     assert list_pending(pair) == ()
     advance_clock_and_check_alerts(pair, DAY_MS)
     file_request(pair, WIKI)

@@ -203,7 +203,7 @@ def test_merge_keeps_shared_names_but_not_one_that_was_granted_twice(make_mesh):
     ledger = birch.broker.ledger
     (review,) = (describe_merge_conflict_review(ledger, row) for row in ledger.reviews(9))
     loser = "pi" if ledger.find_active_guest_by_label("docs-nas") else "nas"
-    assert f"cert grant docs-{loser} --to {loser} --name" in review.todo[0]
+    assert f"cert grant docs-{loser}@{loser} --name" in review.todo[0]
 
 
 @pytest.mark.long
@@ -227,7 +227,7 @@ def test_merge_that_overwrites_a_grant_keeps_the_winners_choice_of_lifetime(make
     ledger = birch.broker.ledger
     assert ledger.find_active_guest_by_label("web").follows_policy
     (review,) = (describe_merge_conflict_review(ledger, row) for row in ledger.reviews(9))
-    assert review.todo[0].endswith(f"cert grant web --to nas --name {DOCS}")
+    assert review.todo[0].endswith(f"cert grant web@nas --name {DOCS}")
 
 
 @pytest.mark.long

@@ -465,7 +465,7 @@ def test_service_whose_grant_was_lost_fails_until_it_is_granted_again(mesh: InPr
     atlas, not_after = mesh["atlas"], UnixSeconds(wall_clock_s() + 240 * HOUR_S)
     report(mesh, DeploymentReport("wiki", "served", serial="ab" * 16, not_after=not_after))
     [warning] = list_warnings(atlas)
-    assert "certmesh cert grant wiki --to nas --name" in warning
+    assert "certmesh cert grant wiki@nas --name" in warning
     labels = ("nas", "service", "wiki", "failed", "issue")
     assert read_metric(atlas, Metric.DEPLOYMENT_FAILING) == {labels: 1}
     assert list_notified_events(atlas) == [("renewal.failed", "nas")]
