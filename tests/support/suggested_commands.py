@@ -58,6 +58,19 @@ def find_commands_in_documents() -> Iterator[tuple[str, str]]:
                 yield f"{path.relative_to(ROOT)}:{number}", advice
 
 
+def find_command_name(line: str) -> str:
+    """Return the words that select a line's command, or "" if it names only a group."""
+    command: click.Command = root
+    names = []
+    for word in line.split():
+        if not isinstance(command, click.Group):
+            break
+        if subcommand := command.get_command(click.Context(command), word):
+            command = subcommand
+            names.append(word)
+    return "" if isinstance(command, click.Group) else " ".join(names)
+
+
 def commands_in_output_line(sentence: str) -> list[str]:
     """Return the commands suggested in a line of output, without the leading `certmesh`.
 

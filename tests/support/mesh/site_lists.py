@@ -85,11 +85,11 @@ def find_user(node, label, holder_id):
     return load_lists(node).find_user(label, holder_id)
 
 
-def report_check(node, *labels):
+def report_check(node, *labels, crl_number=0):
     """Report, as the check does, that it has loaded the lists and is asked about these sites."""
     reply = node.ask(Service.GATEWAY, GetSiteLists(), SiteListsReply)
     report = SiteChecks(reply.term, reply.bundle_sequence, labels)
-    node.ask(Service.GATEWAY, GetCheckState(site_checks=report), CheckState)
+    node.ask(Service.GATEWAY, GetCheckState("", crl_number, report), CheckState)
 
 
 def fill_lists(mesh):

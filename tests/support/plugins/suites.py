@@ -35,7 +35,7 @@ FIRST = (
     *("everyday_events", "app_containers", "machine_replacement", "deployments", "dead_ca"),
     *("public_certificates", "rebuild", "seasons", "debian_releases", "upgrade", "fleet"),
     *("one_service", "app_polite_probes", "key_secrets", "first_day", "servers_in_use"),
-    *("postgres_failover", "with_systemd", "recovery_runbook"),
+    *("postgres_failover", "with_systemd", "recovery_runbook", "help_examples"),
     *("enforcement_report", "crl_reload", "login", "with_keycloak"),
     *("revocation_check", "timer_member", "supervision"),
     *("seeded_fault_runs", "dashboard_on_real_nodes", "multi_year_simulation", "with_openssh"),

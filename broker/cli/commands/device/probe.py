@@ -41,8 +41,6 @@ guest_probe_option = probe_option(
 def probe(ctx: CLIContext, *, label: str, add: tuple[str, ...], remove: tuple[str, ...]) -> int:
     """Check which certificate a device serves.
 
-    Example:  certmesh device probe printer --add tcp://printer.home.arpa:443
-
     Expiry warnings then follow the certificate that the device serves, not the newest one issued.
     Exit status of a check without options: 0 if every target is current, 3 if one needs attention,
     4 if none answers.

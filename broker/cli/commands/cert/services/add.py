@@ -24,12 +24,7 @@ from broker.wire.certificates.guests import (
 @click.command(
     "add",
     cls=CommandWithGlobalOptions,
-    epilog="\b\nExamples:\n"
-    "  sudo certmesh cert add wiki --backend 3000\n"
-    "  sudo certmesh cert add photos --backend 2283 --allow anna\n"
-    "  sudo certmesh cert add wiki --container proxy --backend wiki:3000\n"
-    "  sudo certmesh cert add mail --name mail.home.arpa --for postfix\n\n"
-    "To change a service, use `certmesh cert edit`; repeating `cert add` replaces all its "
+    epilog="To change a service, use `certmesh cert edit`; repeating `cert add` replaces all its "
     "options, except that a site keeps its list. "
     "A new name needs approval, except on the primary or a standby.\n\n"
     "Exit status: 0 done, 3 the service does not use the files yet, 7 name refused, 9 waiting for "

@@ -70,15 +70,7 @@ _NODE_FIELDS = {
 _RELOADERS = ("reload", "restart", "container")
 
 
-@click.command(
-    "edit",
-    cls=CommandWithGlobalOptions,
-    epilog="\b\nExamples:\n"
-    "  sudo certmesh cert edit wiki --backend 3001\n"
-    "  sudo certmesh cert edit wiki --allow anna\n"
-    "  sudo certmesh cert edit wiki --add-name wiki.home.arpa\n"
-    "  sudo certmesh cert edit wiki --unset backend",
-)
+@click.command("edit", cls=CommandWithGlobalOptions)
 @click.option("--add-name", "names", multiple=True, metavar="NAME", help="Name to add. Repeatable.")
 @click.option(
     "--unset",

@@ -16,7 +16,6 @@ from cryptography.hazmat.primitives.serialization import (
 from msgspec.structs import replace
 
 from broker.cli.commands.device.output import resolve_output_paths, write_certificate_output_files
-from broker.cli.help import EXAMPLES
 from broker.common.certfiles.certificate_formats import (
     KeyType,
     build_csr,
@@ -153,10 +152,3 @@ def test_guest_sign_quotes_csr_names_in_its_hint(certmesh: Certmesh, home: Path)
         advice = shlex.split(certmesh("guest", "sign", *arguments).body["hint"])[-2:]
         assert advice == ["--name", name]
     assert certmesh("guest", "sign", *arguments, *advice).status == 0
-
-
-@pytest.mark.usefixtures("real_broker")
-def test_help_example_signs_for_a_new_device(certmesh: Certmesh, home: Path, monkeypatch) -> None:
-    monkeypatch.chdir(home)
-    (home / "printer.csr").write_bytes(build_csr(KEY, "printer.home.arpa"))
-    assert certmesh(*shlex.split(EXAMPLES["device sign"][0])).status == 0
