@@ -24,7 +24,7 @@ from workers.shared.supervisord.proctitle import set_process_title
 POLL_INTERVAL_S = 1
 RETRY_MS = 60_000
 LAST_LINES_TIMEOUT_MS = 2_000
-TITLE = "certmesh log follower"
+TITLE = "certmesh-log-follower"
 _FINISH = signal.SIGUSR1
 _BLOCKED = {_FINISH, signal.SIGTERM, signal.SIGINT, signal.SIGQUIT, signal.SIGHUP, signal.SIGUSR2}
 """A signal to the whole process group, as from Ctrl-C, must not lose the lines about the stop."""
