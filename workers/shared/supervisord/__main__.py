@@ -8,6 +8,7 @@ One option is added: `--follow-logs=text` or `--follow-logs=json` copies the log
 directory beside FILE to standard output.
 """
 
+import gc
 import signal
 import sys
 from functools import partial
@@ -29,12 +30,14 @@ def main() -> None:
     """Preload the programs' modules, then run supervisord."""
     # In a container this is PID 1, which would ignore the signal until supervisord has started.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+    gc.disable()  # collections would take a tenth of the import time; one precedes the freeze
     preloaded = preload.PreloadedPrograms.load(preload.read_config_file_named_in_argv(sys.argv))
     node = preload.read_node_settings(sys.argv)
     share = node is not None and node[0].pool.share_memory
     unneeded = () if node is None else member_groups.list_unneeded(node[1])
     # Supervisord's own objects come later, so they are still freed.
     sharing = heap.freeze_existing_objects(share=share and bool(preloaded.programs))
+    gc.enable()
     if share and not preloaded.programs:
         sharing = HeapSharing.NOT_PRELOADED
     last_tick.shared_page.map()

@@ -40,6 +40,7 @@ def freeze_existing_objects(*, share: bool) -> HeapSharing:
         sys._clear_internal_caches()  # noqa: SLF001 (documented under this name)
     else:
         sys._clear_type_cache()  # noqa: SLF001
+    gc.collect()  # without a full collection, a node needs 2 MB more
     sharing = _make_objects_immortal() if share else HeapSharing.DISABLED
     gc.freeze()
     return sharing

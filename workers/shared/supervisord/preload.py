@@ -1,6 +1,5 @@
 """Preloads the modules of a node's programs, and detects when they change on disk."""
 
-import gc
 import hashlib
 import importlib
 import os
@@ -73,15 +72,12 @@ class PreloadedPrograms(msgspec.Struct, frozen=True):
         if os.environ.get("PYTHONPATH"):
             return cls.from_files(frozenset(), ())
         programs = [name for name in PROGRAMS if not config or _is_in_use(name, config)]
-        gc.disable()  # collections would take a tenth of the import time
         try:
             with _set_environment_temporarily(EMPTY_TRUST_ENV), _without_charset_detection():
                 for name in (*(f"{program}.__main__" for program in programs), *LAZY_MODULES):
                     importlib.import_module(name)
         except ImportError:
             return cls.from_files(frozenset(), ())
-        finally:
-            gc.enable()
         parse_settings(apply_environment_overrides({}, {}), "")  # fill the per-type caches
         paths = (getattr(module, "__file__", None) for module in tuple(sys.modules.values()))
         files = {file for file in paths if file} | list_loaded_shared_libraries()
