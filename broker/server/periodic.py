@@ -99,11 +99,13 @@ class PeriodicTasks:
         failover = subsystems.core.settings.failover
         # A gap of half the grace period counts as a pause of this node, so stay well below that.
         self._idle_ms = min(IDLE_INTERVAL_MS_MAX, failover.tick.ms, failover.grace.ms // 6)
+        self._calm_until_ms = 0
         self._recheck_alerts = False
         self._last_logged_error = ""
 
     def run(self, batch: Batch, now_ms: Millis, now: UnixSeconds) -> None:
         """Run the tasks that are due."""
+        self._calm_until_ms = 0
         try:
             self._run_due_tasks(batch, now_ms, now)
         except StandbyTooOldError as error:
@@ -140,7 +142,10 @@ class PeriodicTasks:
         if subsystems.node.membership is None:
             # Joining only writes the membership file, so nothing else would wake the broker.
             return last_run_ms + min(self._idle_ms, SLOW_INTERVAL_MS)
-        if self._is_calm_member():
+        # Requests come in bursts. Asking after each would cost as much as the longer sleep saves.
+        if now_ms >= self._calm_until_ms and self._is_calm_member():
+            self._calm_until_ms = now_ms + SLOW_INTERVAL_MS
+        if now_ms < self._calm_until_ms:
             return min(
                 last_run_ms + CALM_MEMBER_INTERVALS * self._idle_ms,
                 max(self._next_address_check_ms, self._next_flush_ms),

@@ -176,13 +176,14 @@ def test_bad_news_shortens_a_calm_members_sleep(idle_member, news, monkeypatch) 
     mesh.clock.advance(BOOT_GRACE_MS)
     list_sleeps_ms(mesh, loop)
     assert any(
-        sleep_until_next_tick(loop, mesh.clock) and loop._compute_poll_timeout_ms() > 6000
+        sleep_until_next_tick(loop, mesh.clock) and loop._compute_poll_timeout_ms() > 7000
         for _ in range(10)
     )
     if news == "clock jump":
         monkeypatch.setattr("broker.server.periodic.wall_clock_s", lambda: wall_clock_s() + 3600)
     else:
         mesh["birch"].broker.subsystems.renewal.own_failure = "unreachable"
+    mesh.clock.advance(1000)
     loop.process_one_batch(())  # as for a worker's heartbeat
     assert loop._compute_poll_timeout_ms() <= IDLE_INTERVAL_MS_MAX
 
