@@ -218,6 +218,10 @@ def add(
     from broker.cli.commands.cert.services.sites import defaults, publishing  # noqa: PLC0415 (`cert list` is faster without)
 
     entered = description.set_options(ServiceDescription.start(label), options)
+    if (program := "".join(entered.command[:1])).isdecimal():
+        ctx.screen.print_note(
+            f"{program} is taken as a COMMAND; for a port, use --backend {program}"
+        )
     if entered.backend:
         entered, preset = defaults.fill_in(ctx, entered, preset)
     else:

@@ -211,7 +211,7 @@ def check_label(label: str) -> None:
     """Raise a usage error unless `label` can name a service's files."""
     if not is_dns_name(label):
         raise click.UsageError(
-            f"SERVICE cannot be {label!r}; use a name of letters, digits, hyphens and dots, "
+            f"SERVICE cannot be {label!r}; use lowercase letters, digits, hyphens and dots, "
             "such as wiki or wiki.home.arpa"
         )
     if label.endswith(".json"):

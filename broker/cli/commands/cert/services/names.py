@@ -35,12 +35,22 @@ def default_to_label(
         return change
     chain = ctx.paths.certificates / service.host / "live" / "chain.pem"
     try:
-        if not filter_names_permitted_by_chain(chain, [label]):
+        if service_grants.exists(ctx.create_api_client(), label):
             return change
-        is_granted = service_grants.exists(ctx.create_api_client(), label)
+        is_permitted = filter_names_permitted_by_chain(chain, [label])
     except (MeshError, OSError):
-        return change
-    return change if is_granted else change._replace(names=(label,))
+        note = (
+            f"cannot tell now whether {label} has a grant; to ask for that name, add --name {label}"
+        )
+    else:
+        if is_permitted:
+            return change._replace(names=(label,))
+        note = (
+            f"{label} cannot be the certificate's name, because it is outside the domains in "
+            + ctx.format_command("ca show")
+        )
+    ctx.screen.print_note(note)
+    return change
 
 
 def request_more(

@@ -66,5 +66,15 @@ def test_label_is_not_added_to_a_grant(certmesh):
 @pytest.mark.usefixtures("atlas")
 def test_service_waits_without_a_name_if_the_primary_cannot_be_asked(certmesh, monkeypatch):
     monkeypatch.setattr(service_grants, "exists", Mock(side_effect=PeerUnreachableError("down")))
-    assert certmesh("cert", "add", WIKI).status == Exit.CONFLICT
-    assert list_granted(certmesh) == []
+    done = certmesh("cert", "add", WIKI)
+    assert (done.status, list_granted(certmesh)) == (Exit.CONFLICT, [])
+    assert f"--name {WIKI}" in done.err
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("atlas")
+@pytest.mark.parametrize(
+    ("words", "advice"), [(("wiki.example.com",), "ca show"), ((WIKI, "3000"), "--backend 3000")]
+)
+def test_likely_mistake_is_explained(certmesh, words, advice):
+    assert advice in certmesh("cert", "add", *words).err
