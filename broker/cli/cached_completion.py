@@ -60,6 +60,7 @@ def complete_from_table(instruction: str, line: str, cursor: str) -> str:
 
 def _find_completions(before: list[str], started: str) -> list[tuple[str, str]]:
     """Return the names that can follow the words `before`, with their summaries."""
+    before = [word for word in before if word != "help"]
     first = "".join(before[:1]) or "\t"
     with open(TABLE, encoding="utf-8") as table:  # noqa: PTH123 (pathlib takes 4 ms)
         rows = [row.rstrip("\n").split("\t") for row in table if row.startswith(first)]

@@ -3,7 +3,6 @@
 The tables are keyed by the words after `certmesh`. A test checks them against the real commands.
 """
 
-import difflib
 import inspect
 import itertools
 import re
@@ -228,16 +227,6 @@ EXAMPLES: Mapping[str, Sequence[str]] = {
 
 HELP_COMMAND = "help"
 EXAMPLE_COLUMNS_MAX = 80
-TYPO_SIMILARITY_MIN = 0.75
-"""Stricter than click, which takes `revoke` for a misspelling of `remove`."""
-
-
-def build_unknown_command_error(
-    ctx: click.Context, name: str, known: Sequence[str]
-) -> click.UsageError:
-    """Return the error for an unknown command, with the likely intended spellings."""
-    similar = difflib.get_close_matches(name, known, cutoff=TYPO_SIMILARITY_MIN)
-    return click.NoSuchCommand(name, possibilities=similar, ctx=ctx)
 
 
 def get_command_words(ctx: click.Context) -> str:

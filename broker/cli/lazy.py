@@ -11,7 +11,6 @@ from typing import Any
 import click
 from click.shell_completion import CompletionItem
 
-from broker.cli.help import build_unknown_command_error
 from broker.common.display import renamed_commands
 
 
@@ -41,15 +40,6 @@ class LazyGroup(click.Group):
         if cmd_name not in self.lazy:
             return super().get_command(ctx, cmd_name)
         return import_command(self.lazy[cmd_name][0])
-
-    def resolve_command(  # type: ignore[explicit-override]  # typing.override is 3.12
-        self, ctx: click.Context, args: list[str]
-    ) -> tuple[str | None, click.Command | None, list[str]]:
-        """Resolve the command name, suggesting similar names if it is unknown."""
-        try:
-            return super().resolve_command(ctx, args)
-        except click.NoSuchCommand as error:
-            raise build_unknown_command_error(ctx, args[0], self.list_commands(ctx)) from error
 
     def shell_complete(  # type: ignore[explicit-override]  # typing.override is 3.12
         self, ctx: click.Context, incomplete: str

@@ -10,7 +10,6 @@ import click
 
 from broker.cli.context import SETTINGS_FILE, CLIContext
 from broker.cli.help import (
-    build_unknown_command_error,
     get_command_words,
     get_first_sentence,
     write_examples,
@@ -331,15 +330,6 @@ class CommandGroup(click.Group):
         write_subcommands(self, ctx, formatter)
         write_examples(ctx, formatter)
         write_options(ctx, formatter)
-
-    def resolve_command(  # type: ignore[explicit-override]  # typing.override is 3.12
-        self, ctx: click.Context, args: list[str]
-    ) -> tuple[str | None, click.Command | None, list[str]]:
-        """Resolve the subcommand's name, suggesting what was meant if it is unknown."""
-        try:
-            return super().resolve_command(ctx, args)
-        except click.NoSuchCommand as error:
-            raise build_unknown_command_error(ctx, args[0], self.list_commands(ctx)) from error
 
 
 share_option = click.option(

@@ -3,29 +3,30 @@
 The rules read the completion table, so they import no command. Suggestions are only printed.
 """
 
-import difflib
 import functools
+import os
 import re
 import shlex
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from broker.cli.cached_completion import TABLE
-from broker.cli.help import ADVANCED, TYPO_SIMILARITY_MIN
+from broker.cli.help import ADVANCED
 
 SYNONYMS: Mapping[str, Sequence[str]] = {
-    "add create new make generate": ("add", "create", "make", "sign", "invite", "nominate"),
+    "add create new make generate now": ("add", "create", "make", "sign", "invite", "nominate"),
     "remove delete del rm": ("remove", "revoke", "disallow", "withdraw", "unset"),
-    "list ls": ("list", "show"),
+    "list ls revoked expired": ("list", "show"),
     "show status info get view describe": ("show", "status", "list"),
     "edit change modify update": ("edit", "set"),
     "on": ("enable",),
     "off": ("disable",),
     "check test verify": ("check", "test", "verify", "validate"),
     "accept": ("approve",),
-    "reject": ("deny",),
+    "reject disapprove unapprove": ("deny",),
+    "restore unrevoke undo": ("reinstate",),
     "download": ("export",),
-    "issue": ("cert add", "device make"),
+    "issue certonly serve": ("cert add", "device make"),
     "setup": ("init",),
     "start": ("up",),
     "stop": ("down",),
@@ -42,18 +43,25 @@ SYNONYMS: Mapping[str, Sequence[str]] = {
 }
 """The words of certmesh that each of the words in a key may stand for, at any level."""
 OPTION_SYNONYMS: Mapping[str, Sequence[str]] = {
-    "--name --domain --san --dns --hostname": ("--name", "--add-name"),
+    "--name --domain --domains -d --san --dns --hostname": ("--name", "--add-name"),
     "--lifetime --days --validity --expires": ("--lifetime",),
     "--port --upstream --proxy": ("--backend",),
-    "--out --file": ("--output",),
+    "--nginx --caddy --apache": ("--for",),
+    "--hook --deploy-hook": ("--reload",),
+    "--out --file --dir": ("--output", "--to"),
+    "--format": ("--json",),
+    "--tail": ("--lines",),
+    "--qr": ("--link",),
     "--user --person": ("--owner",),
     "-y": ("--yes",),
 }
 DESTRUCTIVE = frozenset(
     {"remove", "revoke", "revoke-ca", "destroy", "uninstall", "leave", "down", "disable", "abort"}
-    | {"block", "disallow", "withdraw", "lock", "step-down"}
+    | {"block", "disallow", "withdraw", "lock", "step-down", "promote", "reclaim"}
 )
 """Commands that are never offered for a guess about another group or another command."""
+WHOLE_NODE = frozenset({"up", "down", "restart", "reload"})
+"""Commands that are never offered for a guess about one service, host or device."""
 SUGGESTIONS_MAX = 6
 ELSEWHERE_MAX = 3
 """A word that more commands than this have, such as `list`, says nothing about which was meant."""
@@ -85,6 +93,8 @@ _INDIRECT_TASKS: Mapping[tuple[str, str], Sequence[str]] = {
     ("host", "add"): ("invite create",),
     ("host", "remove"): ("host revoke", "leave # Run this on the host that is to leave the mesh."),
     ("person", "add"): ("device make DEVICE --owner PERSON --link", "person allow"),
+    ("trust", "add"): ("trust install",),
+    ("trust", "remove"): ("trust uninstall",),
     ("device", "renew"): (
         "device make # Use the same DEVICE again, which keeps its names.",
         "device sign # The same, for a CSR. ACME clients and services renew automatically.",
@@ -93,11 +103,8 @@ _INDIRECT_TASKS: Mapping[tuple[str, str], Sequence[str]] = {
 """The commands for a noun and a verb, where no synonym leads to them. `#` starts a summary."""
 
 
-def advise_on_command(group: str, words: Sequence[str], spellings: Sequence[str]) -> Advice:
-    """Return advice for `words`, whose first is not a subcommand of `group`.
-
-    `spellings` are the subcommands of which that word may be a misspelling.
-    """
+def advise_on_command(group: str, words: Sequence[str]) -> Advice:
+    """Return advice for `words`, whose first is not a subcommand of `group`."""
     word = words[0].lower()
     following = "".join(words[1:2]).lower()
     if not word:
@@ -105,28 +112,35 @@ def advise_on_command(group: str, words: Sequence[str], spellings: Sequence[str]
     found = _find_for_noun(group, word) if group else _find_from_root(word, following)
     if not found and (found := _find_in_other_groups(word)) and not _is_group(found[0]):
         return Advice(_describe(found), group)
+    spellings = _find_similar(word, list_subcommands(group))
     found = found or [f"{group} {name}".strip() for name in spellings]
+    if _names_a_subject(words):
+        found = [command for command in found if command not in WHOLE_NODE]
     if not found:
-        return Advice(_use_as_argument(group, words[0]), group)
+        return Advice(_use_as_argument(group, words[0], following), group)
     return _enter_group(found[0], following) if _is_group(found[0]) else Advice(_describe(found))
 
 
 def advise_on_option(command: str, option: str, known: Sequence[str]) -> Advice:
-    """Return advice for an option that is not among the `known` ones of `command`."""
+    """Return advice for an option that is not among the `known` ones of `command`.
+
+    Only an option with a value leads to another command, and only to one of the same group. A flag
+    such as --force says how to do something, and nothing about what.
+    """
     synonyms = _look_up(OPTION_SYNONYMS, option)
-    names = [name for name in synonyms if name in known] or _find_similar_options(option, known)
-    if names:
-        return Advice([_describe_option(command, name) for name in names])
+    long_names = [name.removeprefix("--") for name in known if name.startswith("--")]
+    similar = [f"--{name}" for name in _find_similar(option.lstrip("-").lower(), long_names)]
+    if names := [name for name in synonyms if name in known] or similar:
+        return Advice([_describe_option(command, name) for name in names[:SUGGESTIONS_MAX]])
     if (subcommand := f"{command} {option.lstrip('-')}".strip()) in _list_commands():
-        return advise_on_command(command, [subcommand.rpartition(" ")[2]], ())
+        return advise_on_command(command, [subcommand.rpartition(" ")[2]])
+    related = [other for other in _list_commands() if other.split()[:1] == command.split()[:1]]
     owners = [
         (other, name)
-        for other in _list_commands()
+        for other in related
         for name in dict.fromkeys((option, *synonyms[:1]))
-        if f"{other} {name}" in _read_table() and not _is_destructive(other)
+        if _takes_value(other, name) and not _is_destructive(other)
     ]
-    related = [(other, name) for other, name in owners if other.split()[:1] == command.split()[:1]]
-    owners = related or (owners if len(owners) <= ELSEWHERE_MAX else [])
     return Advice([_describe_option(*owner) for owner in owners[:SUGGESTIONS_MAX]])
 
 
@@ -189,7 +203,9 @@ def _find_in_other_groups(word: str) -> list[str]:
     if len(found) > ELSEWHERE_MAX:
         return []
     # A third word, as in `ca rollover start`, means nothing without the second.
-    return [c for c in found if not _is_destructive(c) and c.count(" ") <= 1]
+    return [
+        c for c in found if not _is_destructive(c) and c.count(" ") <= 1 and c not in WHOLE_NODE
+    ]
 
 
 def _find_by_name(name: str) -> list[str]:
@@ -206,23 +222,57 @@ def _enter_group(group: str, word: str) -> Advice:
     return Advice(_describe(views[:1] or [group]), group)
 
 
-def _use_as_argument(group: str, word: str) -> list[Suggestion]:
-    """Return the command that shows or creates `word`, unless that word is a verb."""
-    if not _PLAIN_ARGUMENT.fullmatch(word) or _look_up(SYNONYMS, word) or _find_by_name(word):
+def _names_a_subject(words: Sequence[str]) -> bool:
+    """Return whether a word after the first is none of certmesh's, as `wiki` in `stop wiki`."""
+    return not all(_is_known_word(word.lower()) for word in words[1:])
+
+
+def _is_known_word(word: str) -> bool:
+    return bool(_look_up(SYNONYMS, word) or _find_by_name(word))
+
+
+def _use_as_argument(group: str, word: str, following: str) -> list[Suggestion]:
+    """Return the commands that take `word`: the one that follows it, or to create or show it."""
+    if not _PLAIN_ARGUMENT.fullmatch(word) or _is_known_word(word):
         return []
-    for command in (f"{group} show", f"{group} create"):
-        if (entry := _read_table().get(command)) and len(entry.arguments.split()) == 1:
-            return [Suggestion(f"{command} {shlex.quote(word)}", entry.summary)]
-    return []
+    if not group and "." in word:
+        group = "cert"
+    verbs = (following,) if following else ("add", "create", "show")
+    return [
+        Suggestion(f"{command} {shlex.quote(word)}", _read_table()[command].summary)
+        for command in (f"{group} {verb}" for verb in verbs)
+        if command in _list_commands() and _takes_one_argument(command)
+    ]
 
 
-def _find_similar_options(option: str, known: Sequence[str]) -> list[str]:
-    """Compare the names without their dashes, which would make all short names look alike."""
-    typed = option.lstrip("-").lower()
-    names = [name.removeprefix("--") for name in known if name.startswith("--")]
-    longer = [name for name in names if len(typed) >= PREFIX_LENGTH_MIN and name.startswith(typed)]
-    similar = longer or difflib.get_close_matches(typed, names, cutoff=TYPO_SIMILARITY_MIN)
-    return [f"--{name}" for name in similar[:SUGGESTIONS_MAX]]
+def _takes_one_argument(command: str) -> bool:
+    arguments = _get_required_arguments(command) or _read_table()[command].arguments.split()
+    return len(arguments) == 1
+
+
+def _takes_value(command: str, option: str) -> bool:
+    entry = _read_table().get(f"{command} {option}")
+    return bool(entry and entry.arguments)
+
+
+def _find_similar(word: str, names: Sequence[str]) -> list[str]:
+    """Return the names that begin with `word`, or else those of which it is a typo.
+
+    A looser match would lead from a word to its opposite, as from `unrevoke` to `revoke`.
+    """
+    if len(word) < PREFIX_LENGTH_MIN:
+        return []
+    longer = [name for name in names if name.startswith(word)]
+    return longer or [name for name in names if _is_typo(word, name)]
+
+
+def _is_typo(word: str, name: str) -> bool:
+    """Return whether one letter is wrong, missing or extra, or two neighbors are swapped."""
+    same = len(os.path.commonprefix((word, name)))  # noqa: RUF071 (these are words, not paths)
+    typed = word[same:]
+    meant = name[same:]
+    is_swap = typed[:2] == meant[1::-1] and typed[2:] == meant[2:]
+    return is_swap or meant in {typed[1:], meant[:1] + typed[1:], meant[:1] + typed}
 
 
 def _describe(lines: Sequence[str]) -> list[Suggestion]:

@@ -22,7 +22,7 @@ def add_advice(
     if isinstance(error, click.NoSuchCommand):
         problem = f"No such command {_quote(error.command_name)}."
         words = [error.command_name, *get_words_after(error.command_name, argv)]
-        advice = suggestions.advise_on_command(command, words, error.possibilities or ())
+        advice = suggestions.advise_on_command(command, words)
     elif isinstance(error, click.NoSuchOption):
         problem = f"No such option {_quote(error.option_name)}."
         known = [name for p in ctx.command.get_params(ctx) for name in (*p.opts, *p.secondary_opts)]

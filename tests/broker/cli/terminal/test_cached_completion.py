@@ -61,3 +61,7 @@ def test_table_leaves_values_and_other_lines_to_click(
     shell: str, typed: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert complete_both_ways(shell, f"certmesh {typed}", monkeypatch)[0] == ""
+
+
+def test_words_after_help_complete_as_they_do_without_it():
+    assert complete_from_table("bash_complete", "certmesh help cert ad", "3") == "plain,add"

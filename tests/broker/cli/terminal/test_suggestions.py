@@ -47,6 +47,11 @@ GUESSES = {
     "person remove": ["person revoke", "person disallow"],
     "standby add": ["standby nominate"],
     "approval accept": ["approval approve"],
+    "approval disapprove x": ["approval deny"],
+    "host unrevoke birch": ["host reinstate"],
+    "host restore birch": ["host reinstate"],
+    "device revoked": ["device list"],
+    "trust rm": ["trust uninstall"],
     # Other nouns, plurals, and the verb first
     "alerts": ["notify list"],
     "alerts add": ["notify add"],
@@ -72,11 +77,18 @@ GUESSES = {
     # Misspellings
     "stauts": ["status"],
     "STATUS": ["status"],
+    "cert remvoe wiki": ["cert remove"],
+    "doktor": ["doctor"],
+    "statuus": ["status"],
+    "bakup": ["backup"],
     "hook remov": ["hook remove"],
     "devcie list": ["device list"],
     # An argument without its command, and an option without its dashes
     "invite birch": ["invite create birch"],
     "invite web-*": ["invite create 'web-*'"],
+    "wiki.home.arpa": ["cert add wiki.home.arpa"],
+    "cert wiki.home.arpa": ["cert add wiki.home.arpa", "cert show wiki.home.arpa"],
+    "cert wiki renew": ["cert renew wiki"],
     "host birch": ["host show birch"],
     "trust page enable": ["trust page --enable"],
     "trust page off": ["trust page --disable"],
@@ -91,7 +103,9 @@ GUESSES = {
     "cert add wiki --dry": ["cert add SERVICE --dry-run"],
     "cert edit wiki --name wiki.lan": ["cert edit SERVICE --add-name"],
     "device make tv --days 30": ["device make DEVICE --lifetime"],
-    "status --fix": ["doctor --fix"],
+    "cert add wiki -d wiki.lan": ["cert add SERVICE --name"],
+    "cert add wiki --nginx": ["cert add SERVICE --for"],
+    "status --format json": ["status --json"],
     "status --jsno": ["status --json"],
     "cert --list": ["cert list"],
     "--verison": ["--version"],
@@ -136,8 +150,10 @@ def test_wrong_guess_leads_to_the_command(certmesh, guess, expected):
 @pytest.mark.parametrize(
     "guess",
     [
-        *("hook revoke", "backup delete", "backup destroy", "trust remove", "cert start"),
+        *("hook revoke", "backup delete", "backup destroy", "cert start"),
         *("cert stop", "cert list --compromised", "status extra", "frobnicate"),
+        *("cert unrevoke wiki", "cert undo wiki", "cert renew wiki --force", "ca show --force"),
+        *("service stop wiki", "service restart wiki", "stop wiki", "cert reload"),
     ],
 )
 def test_guess_without_a_fitting_command_gets_no_misleading_one(certmesh, guess):
@@ -156,7 +172,7 @@ def test_harmless_word_leads_to_nothing_destructive_in_any_group():
     words |= {name for group in groups for name in suggestions.list_subcommands(group)}
     for group in groups:
         for word in words - harmful - set(suggestions.list_subcommands(group)):
-            for line, _ in suggestions.advise_on_command(group, [word], ()).suggestions:
+            for line, _ in suggestions.advise_on_command(group, [word]).suggestions:
                 assert harmful.isdisjoint(line.split()), (group, word, line)
                 assert_parses(line)
 
