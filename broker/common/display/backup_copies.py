@@ -14,13 +14,14 @@ OUTDATED_S = 7 * DAY_S
 def summarize(view: StatusView) -> str:
     """Return the sentence for `status` and the dashboard, or "" if there is nothing to say."""
     copies = view.backup_copies
-    has_standby = bool(standby_text.list_standbys(view.standbys))
+    standbys = {one.host for one in standby_text.list_standbys(view.standbys)}
     if view.kept_backup_at is not None and view.node.role == "member":
         return (
             f"This host keeps a copy of the CA's backup (made "
             f"{format_age(view.kept_backup_at, view.now)}), so do not store the recovery kit on it."
         )
-    if copies and copies.mode == "auto" and not copies.holders and has_standby:
+    holders = {one.host for one in copies.holders} if copies else set()
+    if copies and copies.mode == "auto" and standbys and holders <= standbys:
         return ""  # no member could keep one, and the CA is on a second disk anyway
     return describe(copies, view.now)
 

@@ -173,3 +173,10 @@ def test_drill_warns_if_every_copy_is_long_out_of_date(
     )
     monkeypatch.setattr(backup_diff, "load_own_membership", lambda _: atlas)
     assert astuple(backup_diff.check_other_disks(ctx, home, atlas))[1] == result
+
+
+def test_copy_that_a_host_kept_before_it_became_a_standby_is_not_mentioned():
+    view = sample_views.status(standbys=(sample_views.standby("nas"),))
+    for host, is_mentioned in (("nas", False), ("pi", True)):
+        copies = BackupCopies("auto", (CopyHolder(host, False, True, (COPY,)),))
+        assert bool(backup_copies.summarize(replace(view, backup_copies=copies))) == is_mentioned
