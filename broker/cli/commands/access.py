@@ -4,12 +4,14 @@ from typing import TypeVar
 
 import click
 
+from broker.cli.api.client import APIClient
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandGroup, get_schema_name, pass_session
 from broker.cli.terminal.json_output import to_json_value
 from broker.common.errors import MeshError, NotPrimaryError
 from broker.wire.api import APIRequest
 from broker.wire.base import Reply
+from broker.wire.node import GetNode
 from broker.wire.people import access as wire
 from broker.wire.reasons import Reason
 from broker.wire.revocation.enforcement import ListAccess
@@ -127,9 +129,15 @@ def find_device_owner(ctx: CLIContext, name: str) -> str | None:
 
 def call(ctx: CLIContext, request: APIRequest[R]) -> R:
     """Send a request that an older primary may not know."""
+    api = ctx.create_api_client()
     try:
-        return ctx.create_api_client().call(request)
+        return api.call(request)
     except NotPrimaryError as error:
-        if error.reason == Reason.PRIMARY_ELSEWHERE:
+        if may_come_from_older_primary(api, error):
             error.hint += "; upgrade the primary if it runs an older release"
         raise
+
+
+def may_come_from_older_primary(api: APIClient, error: NotPrimaryError) -> bool:
+    """An older primary declines a request that a standby forwards. A member forwards none."""
+    return error.reason == Reason.PRIMARY_ELSEWHERE and api.call(GetNode()).role != "member"

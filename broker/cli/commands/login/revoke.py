@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from broker.cli.api.client import APIClient
 from broker.cli.api.older_primary import OlderPrimary
-from broker.cli.commands.access import lacks_owner
+from broker.cli.commands.access import lacks_owner, may_come_from_older_primary
 from broker.cli.commands.ssh import revoke as ssh_revoke
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandWithGlobalOptions, get_schema_name, pass_session
@@ -131,7 +131,7 @@ def _fetch_plan(api: APIClient, request: EndAccess) -> tuple[EndAccessAnswer, _S
     try:
         return send(trial), send
     except NotPrimaryError as error:
-        if error.reason == Reason.PRIMARY_ELSEWHERE:
+        if may_come_from_older_primary(api, error):
             error.hint += f"; {advice}"
         raise
     except _UNSUPPORTED as error:

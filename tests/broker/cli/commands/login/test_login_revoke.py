@@ -15,6 +15,7 @@ from broker.server.ledger.features.ssh import SSHQueries
 from broker.wire.people.end_access import EndAccess
 from broker.wire.reasons import Reason
 from broker.wire.revocation import lost_holders
+from tests.support.cli.real_console import running_console
 from tests.support.login import helpers as login
 from tests.support.mesh.ssh_helpers import make_ssh_public_key, sign_user
 from tests.support.revocation.clients import issue
@@ -285,3 +286,13 @@ def test_plan_says_which_device_has_dashboard_access(real_broker, certmesh, home
     notes = certmesh("login", "revoke", "anna", "--dry-run").err.splitlines()
     (note,) = (line for line in notes if "dashboard" in line)
     assert " anna " in note
+
+
+@pytest.mark.parametrize("command", ["person list", "person allow ann wiki", "person revoke ann"])
+def test_member_names_the_primary_and_advises_no_upgrade(make_mesh, certmesh, command):
+    member = make_mesh("nas")["nas"].broker
+    with running_console(member):
+        done = certmesh("--home", str(member.paths.home), "--yes", *command.split())
+    assert done.status == Exit.CONFLICT
+    assert "atlas" in done.err
+    assert "upgrade" not in done.err
