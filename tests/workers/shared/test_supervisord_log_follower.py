@@ -123,6 +123,19 @@ def test_each_line_is_printed_once_through_a_reload_and_a_stop_by_ctrl_c(log) ->
 
 
 @pytest.mark.long
+def test_repaired_log_is_printed_at_the_stop(log) -> None:
+    broken = log.with_name("broken.log")
+    with run_supervisord(log, "text") as supervisord:
+        broken.symlink_to(log)
+        append(log, "after the fault\n")
+        assert any("after the fault" in line for line in supervisord.stdout)
+        broken.unlink()
+        broken.write_text("repaired\n")
+        supervisord.terminate()
+        assert "repaired" in supervisord.stdout.read()
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("stop", [signal.SIGTERM, signal.SIGKILL])
 def test_follower_ends_with_supervisord_although_nobody_reads_its_output(log, stop) -> None:
     with run_supervisord(log, "text") as supervisord:

@@ -67,6 +67,7 @@ class LogFollower:
             if is_running and (process := ProcessHandle.find(self._pid)):
                 os.kill(self._pid, _FINISH)
                 process.wait_for_exit(LAST_LINES_TIMEOUT_MS)
+                os.waitpid(self._pid, os.WNOHANG)
 
     def print_new_lines(self) -> None:
         for file in self._directory.glob("*.log"):
@@ -104,6 +105,8 @@ class LogFollower:
             is_finishing = False
             while not is_finishing and os.getppid() == parent:
                 is_finishing = signal.sigtimedwait({_FINISH}, POLL_INTERVAL_S) is not None
+                if is_finishing:
+                    self._retry_at_ms.clear()
                 self.print_new_lines()
         finally:
             os._exit(0)
