@@ -331,6 +331,11 @@ class CommandGroup(click.Group):
         write_examples(ctx, formatter)
         write_options(ctx, formatter)
 
+    def get_short_help_str(self, limit: int = 45) -> str:  # type: ignore[explicit-override]  # typing.override is 3.12
+        """Return the whole summary, which click would cut off."""
+        del limit
+        return get_first_sentence(self.help or "")
+
 
 share_option = click.option(
     "--share",

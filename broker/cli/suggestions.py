@@ -23,11 +23,11 @@ SYNONYMS: Mapping[str, Sequence[str]] = {
     "off": ("disable",),
     "check test verify": ("check", "test", "verify", "validate"),
     "accept": ("approve",),
-    "reject disapprove unapprove": ("deny",),
+    "deny reject disapprove unapprove": ("deny", "disallow"),
     "restore unrevoke undo": ("reinstate",),
     "download": ("export",),
     "issue certonly serve": ("cert add", "device make"),
-    "setup": ("init",),
+    "setup bootstrap": ("init", "join"),
     "start": ("up",),
     "stop": ("down",),
     "health": ("status", "doctor"),
@@ -90,6 +90,7 @@ class _Entry(NamedTuple):
 
 _INDIRECT_TASKS: Mapping[tuple[str, str], Sequence[str]] = {
     ("ca", "add"): ("init",),
+    ("ca", "root"): ("ca export",),
     ("host", "add"): ("invite create",),
     ("host", "remove"): ("host revoke", "leave # Run this on the host that is to leave the mesh."),
     ("person", "add"): ("device make DEVICE --owner PERSON --link", "person allow"),

@@ -51,6 +51,8 @@ GUESSES = {
     "host unrevoke birch": ["host reinstate"],
     "host restore birch": ["host reinstate"],
     "device revoked": ["device list"],
+    "ca root": ["ca export"],
+    "person deny anna": ["person disallow"],
     "trust rm": ["trust uninstall"],
     # Other nouns, plurals, and the verb first
     "alerts": ["notify list"],
@@ -167,6 +169,7 @@ def test_guess_without_a_fitting_command_lists_the_group(certmesh):
 @pytest.mark.long
 def test_harmless_word_leads_to_nothing_destructive_in_any_group():
     harmful = {*suggestions.DESTRUCTIVE, "delete", "del", "rm", "stop", "off"}
+    harmful |= {"deny", "reject", "disapprove", "unapprove"}
     groups = ["", *filter(suggestions.list_subcommands, suggestions.list_subcommands(""))]
     words = {word for key in suggestions.SYNONYMS for word in key.split()}
     words |= {name for group in groups for name in suggestions.list_subcommands(group)}

@@ -46,8 +46,8 @@ def default_to_label(
         if is_permitted:
             return change._replace(names=(label,))
         note = (
-            f"{label} cannot be the certificate's name, because it is outside the domains in "
-            + ctx.format_command("ca show")
+            f"{label} cannot be the certificate's name, because it is outside the CA's domains; "
+            "to see them, run on the primary: certmesh ca show"
         )
     ctx.screen.print_note(note)
     return change
