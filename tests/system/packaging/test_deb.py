@@ -52,7 +52,7 @@ def old_and_new_debs() -> tuple[bytes, bytes]:
     return build_package(), build_package("1.0.1")
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def systemd_container(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SystemdContainer]:
     """A container without certmesh installed."""
     directory = tmp_path_factory.mktemp("machine") / "root"
