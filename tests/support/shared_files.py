@@ -8,15 +8,15 @@ import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
-_VARIABLE = "TEST_SHARED_FILES"
+VARIABLE = "TEST_SHARED_FILES"
 
 
 def ensure_directory() -> Path:
     """Return the run's directory. Test processes that start after the first call inherit it."""
-    if _VARIABLE not in os.environ:
-        os.environ[_VARIABLE] = tempfile.mkdtemp(prefix="cm-shared-")
-        atexit.register(shutil.rmtree, os.environ[_VARIABLE])
-    return Path(os.environ[_VARIABLE])
+    if VARIABLE not in os.environ:
+        os.environ[VARIABLE] = tempfile.mkdtemp(prefix="cm-shared-")
+        atexit.register(shutil.rmtree, os.environ[VARIABLE])
+    return Path(os.environ[VARIABLE])
 
 
 def make_once(name: str, fill: Callable[[Path], None]) -> Path:

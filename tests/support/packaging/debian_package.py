@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from contrib.packages import formats, targets, tree
+from tests.support import shared_files
 from tests.support.environment import ORIGINAL
 from tests.support.packaging.systemd_container import SystemdContainer, first_missing_tool
 from tests.support.shared_files import make_once
@@ -61,7 +62,9 @@ def build_last_release() -> bytes:
         archive = subprocess.check_output(("git", "archive", LAST_RELEASE), cwd=targets.CHECKOUT)
         subprocess.run(("tar", "-x"), input=archive, cwd=directory, check=True)
         command = (sys.executable, "-c", _BUILD_RELEASE)
-        subprocess.run(command, cwd=directory, env=ORIGINAL, check=True)
+        # With this run's shared files, that release would pack our tree instead of its own.
+        environment = {name: ORIGINAL[name] for name in ORIGINAL.keys() - {shared_files.VARIABLE}}
+        subprocess.run(command, cwd=directory, env=environment, check=True)
 
     return (make_once("last-release", build) / "release.deb").read_bytes()
 
