@@ -48,7 +48,7 @@ def test_released_names_can_be_imported(module):
         ("broker.deploy", None, "usage: python -m broker.deploy"),
         ("broker.demo", "--help", "--keep"),
         ("broker.cli.demo", "--help", "--keep"),
-        ("broker.cli", "--help", "Get started"),
+        ("broker.cli", "--help", "Everyday tasks"),
     ],
 )
 @pytest.mark.long
