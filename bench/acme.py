@@ -13,8 +13,9 @@ import time
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from http.server import BaseHTTPRequestHandler
 from ipaddress import ip_address
+from socketserver import ThreadingTCPServer
 from typing import Any
 
 from cryptography import x509
@@ -187,8 +188,9 @@ def _registered_step_ca_clients() -> Iterator[list[AcmeClient]]:
         clients = []
         for number in range(CLIENTS):
             own = f"127.0.9.{number + 1}"
+            # An HTTPServer would look up its own name, and wait for a resolver that is not there.
             proofs = stack.enter_context(
-                ThreadingHTTPServer((own, CHALLENGE_PORT), _HTTP01ChallengeHandler)
+                ThreadingTCPServer((own, CHALLENGE_PORT), _HTTP01ChallengeHandler)
             )
             threading.Thread(target=proofs.serve_forever, daemon=True).start()
             stack.callback(proofs.shutdown)
