@@ -194,7 +194,7 @@ image: ## build the container image certmesh:local with Docker, Podman or Builda
 services: ## download nginx, HAProxy, Caddy and other test programs (needs apt)
 	@sh contrib/services.sh
 	@sh contrib/axe.sh
-	@sh contrib/debs.sh docker.io docker-compose busybox-static
+	@sh contrib/debs.sh docker.io docker-compose busybox-static avahi-daemon libnss-mdns
 
 .PHONY: networks
 networks: $(DEV) ## run the tutorial in each of several network layouts (needs root)
