@@ -276,6 +276,8 @@ def test_restored_primary_does_not_serve_before_polling_members(make_mesh: MakeM
     atlas = restore_node_from_backup(mesh, file, get_recovery_secret(mesh["atlas"]))
     for _ in range(60):
         mesh.clock.advance(1_000)
+        plan = atlas.ask(Service.ROSTER_SYNC, GetRestorePollPlan(), PostRestoreBundleQueryPlan)
+        mesh.answer_inquiries(atlas, plan)  # so that only the members' bundles are missing
         atlas.tick()
         assert not mesh.is_active_primary(atlas)
     assert atlas.phase == Phase.PENDING
