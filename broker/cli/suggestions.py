@@ -58,6 +58,7 @@ OPTION_SYNONYMS: Mapping[str, Sequence[str]] = {
 DESTRUCTIVE = frozenset(
     {"remove", "revoke", "revoke-ca", "destroy", "uninstall", "leave", "down", "disable", "abort"}
     | {"block", "disallow", "withdraw", "lock", "step-down", "promote", "reclaim"}
+    | {"restore", "reissue", "migrate"}
 )
 """Commands that are never offered for a guess about another group or another command."""
 WHOLE_NODE = frozenset({"up", "down", "restart", "reload"})
@@ -90,6 +91,7 @@ class _Entry(NamedTuple):
 
 _INDIRECT_TASKS: Mapping[tuple[str, str], Sequence[str]] = {
     ("ca", "add"): ("init",),
+    ("ca", "restore"): ("backup restore",),
     ("ca", "root"): ("ca export",),
     ("host", "add"): ("invite create",),
     ("host", "remove"): ("host revoke", "leave # Run this on the host that is to leave the mesh."),

@@ -156,6 +156,7 @@ def test_wrong_guess_leads_to_the_command(certmesh, guess, expected):
         *("cert stop", "cert list --compromised", "status extra", "frobnicate"),
         *("cert unrevoke wiki", "cert undo wiki", "cert renew wiki --force", "ca show --force"),
         *("service stop wiki", "service restart wiki", "stop wiki", "cert reload"),
+        *("person restore anna", "cert restore", "cert reissue wiki", "cert migrate wiki"),
     ],
 )
 def test_guess_without_a_fitting_command_gets_no_misleading_one(certmesh, guess):
