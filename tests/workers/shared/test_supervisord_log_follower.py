@@ -145,3 +145,14 @@ def test_follower_ends_with_supervisord_although_nobody_reads_its_output(log, st
         supervisord.send_signal(stop)
         supervisord.wait(PATIENCE_MS / 1000)
         assert follower.wait_for_exit(PATIENCE_MS)
+
+
+@pytest.mark.long
+def test_killed_follower_is_reaped_and_does_not_disturb_the_stop(log) -> None:
+    with run_supervisord(log, "text") as supervisord:
+        follower = eventually(lambda: find_follower(supervisord))
+        os.kill(follower.pid, signal.SIGKILL)
+        eventually(lambda: not Path(f"/proc/{follower.pid}").exists())
+        supervisord.terminate()
+        assert supervisord.wait(PATIENCE_MS / 1000) == 0
+    assert "goodbye" in log.read_text()
