@@ -156,6 +156,7 @@ def test_wrong_guess_leads_to_the_command(certmesh, guess, expected):
         *("cert stop", "cert list --compromised", "status extra", "frobnicate"),
         *("cert unrevoke wiki", "cert undo wiki", "cert renew wiki --force", "ca show --force"),
         *("service stop wiki", "service restart wiki", "stop wiki", "cert reload"),
+        "device list --reason lost",
         *("person restore anna", "cert restore", "cert reissue wiki", "cert migrate wiki"),
     ],
 )
