@@ -56,13 +56,14 @@ def start_primary(host: SystemdContainer) -> None:
     host.check_output(*CERTMESH, *UP)
 
 
-def add_site_and_login(host: SystemdContainer) -> None:
+def add_site_and_login(host: SystemdContainer, first_program: str = "sh") -> None:
+    """Paste the printed lines, which begin with `first_program` in the installed release."""
     add = ("cert", "add", "wiki", "--name", SITE, "--for", "nginx", "--timeout", "3m")
     done = host.run(*CERTMESH, *add)
     # These systems have no sudo.
     lines = done.stdout.replace("sudo ", "")
-    assert "\nsh " in lines, (done.stdout, done.stderr)
-    shell(host, lines[lines.index("\nsh ") :])
+    assert f"\n{first_program} " in lines, (done.stdout, done.stderr)
+    shell(host, lines[lines.index(f"\n{first_program} ") :])
     add_login(host)
 
 

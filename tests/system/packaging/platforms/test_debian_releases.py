@@ -103,7 +103,7 @@ def test_package_replaces_a_running_release_and_survives_a_release_upgrade(tmp_p
     with hosts.boot(tmp_path, "bookworm") as host:
         install_certmesh(host, next(source.glob("*.deb")).read_bytes())
         hosts.start_primary(host)
-        hosts.add_site_and_login(host)
+        hosts.add_site_and_login(host, first_program="tee")
         old_kb = measure_idle_memory_kb(host)
 
         install_certmesh(host)
