@@ -108,6 +108,8 @@ class Supervisor:
     def start(self) -> None:
         """Start supervisord, which daemonizes once its sockets are open.
 
+        It is no error if another command has started it in the meantime.
+
         Raises:
             InternalError: It failed to start. The message includes its output.
         """
@@ -121,7 +123,7 @@ class Supervisor:
             check=False,
             umask=PRIVATE_UMASK,
         )
-        if started.returncode != 0:
+        if started.returncode != 0 and self.pid() is None:
             output = (started.stderr + started.stdout).decode(errors="replace").splitlines()
             reasons = [line for line in output if line and not line.startswith("For help")]
             raise InternalError(

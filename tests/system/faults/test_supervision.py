@@ -9,6 +9,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Self
 
@@ -248,13 +249,11 @@ def test_concurrent_up_commands_after_supervisord_is_killed_start_one_broker(
     """No orphaned process keeps a port, a socket or the lock."""
     children = crashable_node.node.get_program_pids()
     os.kill(crashable_node.node.read_supervisord_pid(), signal.SIGKILL)
-    starters = [threading.Thread(target=crashable_node.node.run, args=("up",)) for _ in range(2)]
-    for starter in starters:
-        starter.start()
-    eventually(lambda: not any(map(is_process_alive, children.values())))
-    for starter in starters:
-        starter.join(120)
-    crashable_node.node.certmesh("up")
+    with ThreadPoolExecutor(2) as pool:
+        starts = [pool.submit(crashable_node.node.certmesh, "up") for _ in range(2)]
+        eventually(lambda: not any(map(is_process_alive, children.values())))
+    for start in starts:
+        start.result()
     crashable_node.wait_until_healthy()
     assert len(_find_broker_pids(crashable_node.node.home)) == 1
 

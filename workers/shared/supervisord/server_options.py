@@ -5,10 +5,11 @@ import os
 import signal
 from collections.abc import Iterator
 from dataclasses import dataclass
+from pathlib import Path
 
 from supervisor.options import ServerOptions
 
-from broker.common.runtime import last_tick
+from broker.common.runtime import last_tick, locks
 from broker.common.runtime.heap_sharing import RPC_NAMESPACE, HeapSharing
 from workers.shared import activation
 from workers.shared.supervisord import child, heap
@@ -44,9 +45,17 @@ class PreloadingServerOptions(ServerOptions):  # type: ignore[misc]  # superviso
         self._has_socket = activation.has_socket()
 
     def make_http_servers(self, supervisord: object) -> object:
-        """Serve `RPCInterface` beside the configured interfaces."""
+        """Serve `RPCInterface` beside the configured interfaces, unless another supervisord does.
+
+        A stock supervisord links its socket before it listens. Without the lock, a second one that
+        starts in between takes the socket for stale and replaces it, and both run.
+        """
         self.rpcinterface_factories.append((RPC_NAMESPACE, lambda _: self._interface, {}))
-        return super().make_http_servers(supervisord)
+        directories = {Path(one["file"]).parent for one in self.server_configs if "file" in one}
+        with contextlib.ExitStack() as held:
+            for directory in directories:
+                held.enter_context(locks.lock_directory(directory))
+            return super().make_http_servers(supervisord)
 
     @contextlib.contextmanager
     def checking_preload_once(self) -> Iterator[None]:
