@@ -41,11 +41,16 @@ def test_member_booted_in_1970_recovers_without_restart_once_clock_is_set(
             done = primary_and_stopped_member.run_on("pi", f"{environment} certmesh {line}")
             return done.returncode, done.stdout + done.stderr
 
+        def is_healthy() -> bool:
+            exit_status, output = run_cli("status")
+            assert exit_status == Exit.OK, output + run_cli("logs -n 60")[1]
+            return True
+
         clock.set((60 - wall_clock_s()) * 1000)
         assert run_cli("up")[0] == Exit.OK
         eventually(lambda: "clock" in run_cli("status")[1], 60)
         assert "behind atlas" in run_cli("doctor")[1]
         pids = {line.split()[2] for line in run_cli("ps")[1].splitlines() if " running " in line}
         clock.set(0)
-        eventually(lambda: run_cli("status")[0] == Exit.OK, 60)
+        eventually(is_healthy, 60)
         assert pids <= set(run_cli("ps")[1].split())
