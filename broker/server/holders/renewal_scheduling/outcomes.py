@@ -128,6 +128,8 @@ def _handle_renewal_failure(
             # A forced renewal is a single attempt and must not keep bypassing the backoff.
             renewal.complete_forced_renewal(grant.lease_id)
             renewal.own_failure = failed.detail
+            if isinstance(grant.item, work.RenewOwnCertificate) and grant.item.by_old_key:
+                renewal.was_valid = False  # the clock may have been corrected during the attempt
         elif grant.key == rate_limit.OWN_CERTIFICATE_KEY and renewal.force_renewal:
             rate_limit.allow_forced_retry(renewal, caller.now_ms)
 

@@ -78,7 +78,8 @@ class RenewalState(Subsystem):
         force_renewal: A renewal of this node was requested regardless of its due date.
         forced_after_lease: The newest lease ID at the time of that request.
         own_failure: Why this node's last renewal failed, or "".
-        was_valid: Whether this node's certificate was valid at the previous tick.
+        was_valid: Whether this node's certificate was valid at the previous tick, or when an
+            attempt began that has failed since.
         was_primary: Whether this node was the active primary at the previous tick.
         outdated: The serial of this node's certificate if it lacks names.
         hook_events: Pending hook events.

@@ -287,6 +287,24 @@ def test_member_that_cannot_renew_logs_once_and_backs_off(
     assert any("this host's certificate has expired" in text for text in status.warnings)
 
 
+@pytest.mark.parametrize("ends_in_s", [0, 2 * 3600], ids=["expired", "not yet valid"])
+def test_attempt_that_fails_just_after_the_clock_is_corrected_leaves_no_warning(
+    make_mesh: MakeMesh, ends_in_s: int
+) -> None:
+    mesh = make_mesh("cedar")
+    cedar = mesh["cedar"]
+    report_own_expiry(cedar, ends_in_s=ends_in_s)
+    identity = cedar.broker.register_worker(Service.RENEWAL)
+    lease = cedar.broker.send(identity, LeaseWork(), LeaseWorkReply).lease
+    assert lease is not None
+    mesh.clock.jump_s = ends_in_s - 3000
+    mesh.run(1_500)
+    cedar.broker.send(identity, CompleteWork(lease.lease_id, WorkFailed("not due")), Ack)
+    mesh.run(1_500)
+    status = cedar.ask(Service.CONSOLE, GetStatus(), StatusView)
+    assert [text for text in status.warnings if "renewal" in text] == []
+
+
 def test_host_that_returns_expired_has_one_problem(make_mesh: MakeMesh) -> None:
     mesh = make_mesh("cedar")
     cedar = mesh["cedar"]
