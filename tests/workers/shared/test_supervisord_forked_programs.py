@@ -208,6 +208,7 @@ def test_sharing_is_reported_as_outdated_once_a_program_starts_after_a_file_chan
     preloaded = PreloadedPrograms.from_files(frozenset(PROGRAMS), (str(library),))
     options = PreloadingServerOptions(preloaded, HeapSharing.ACTIVE)
     options.rpcinterface_factories = []
+    options.server_configs = []
     options.make_http_servers(None)
     ((_, create_interface, _),) = options.rpcinterface_factories
     interface = create_interface(None)
