@@ -289,7 +289,8 @@ def test_pending_approval_is_notified_once_and_cleared_when_decided(home: Path) 
         run_notification_checks(mesh)
         assert list_notified_events(atlas) == [("approval.pending", "nas")]
         (row,) = broker.ledger.approvals("pending", 5)
-        assert not set(row.words) & set(list_notifications(atlas)[0].detail.split())
+        # The whole text, because the request's secret words must not be in it.
+        assert list_notifications(atlas)[0].detail == "join request from 127.0.0.9"
         deny = DecideApproval(row.approval_id, False, "ann", "")
         broker.ask(Service.CONSOLE, deny, ApprovalView)
         mesh.run(2 * broker.settings.failover.tick.ms)
