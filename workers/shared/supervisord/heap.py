@@ -23,6 +23,8 @@ _VERSIONS_WITH_IMMORTAL_OBJECTS = frozenset({(3, 12), (3, 13)})
 _IMMORTAL_COUNT = 0xFFFF_FFFF
 """`_Py_IMMORTAL_REFCNT` in the 64-bit builds of Python 3.12 and 3.13."""
 _IMMORTAL_COUNT_MIN = 0x8000_0000
+_BATCH_SIZE = 500
+"""Objects to mark at a time, so few that what they refer to is still in the processor's cache."""
 
 _POOL_BYTES = 16_384
 _BLOCK_SIZES = range(512, 0, -16)
@@ -74,20 +76,27 @@ def _make_objects_immortal() -> HeapSharing:
     set_count = _find_reference_count_setter()
     if not _passes_self_check(set_count):
         return HeapSharing.SELF_CHECK_FAILED
-    layer = gc.get_objects()
-    while layer:
-        marked = []
-        for item in layer:
-            if sys.getrefcount(item) < _IMMORTAL_COUNT_MIN:
-                set_count(id(item), _IMMORTAL_COUNT)
-                marked.append(item)
-        layer = gc.get_referents(*marked)
-        for item in marked:  # add the references that the garbage collector does not follow
-            if type(item) is dict:
-                layer.extend(item)
-            elif type(item) is CodeType:
-                layer += (item.co_consts, item.co_names, item.co_name, item.co_qualname)
+    pending = gc.get_objects()
+    while pending:
+        batch = pending[-_BATCH_SIZE:]
+        del pending[-_BATCH_SIZE:]
+        pending += _mark(batch, set_count)
     return HeapSharing.ACTIVE
+
+
+def _mark(objects: list[object], set_count: Callable[[int, int], None]) -> list[object]:
+    """Mark those of the objects that are still mortal, and return what they refer to."""
+    marked = []
+    hidden: list[object] = []  # the references that the garbage collector does not follow
+    for item in objects:
+        if sys.getrefcount(item) < _IMMORTAL_COUNT_MIN:
+            set_count(id(item), _IMMORTAL_COUNT)
+            marked.append(item)
+            if type(item) is dict:
+                hidden += item
+            elif type(item) is CodeType:
+                hidden += (item.co_consts, item.co_names, item.co_name, item.co_qualname)
+    return gc.get_referents(*marked) + hidden
 
 
 def _find_reference_count_setter() -> Callable[[int, int], None]:
