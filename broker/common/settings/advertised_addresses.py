@@ -73,6 +73,7 @@ def filter_ip_literals(addresses: Iterable[str]) -> tuple[str, ...]:
     return tuple(address for address in addresses if is_ip_address(address))
 
 
+@functools.lru_cache(maxsize=16)
 def is_host_or_address(text: str) -> bool:
     """Return whether `text` is an IP address, or a name that a resolver could look up."""
     # Container names may have underscores.

@@ -39,12 +39,13 @@ def iter_alert_warnings(sharing: SharingState, now_ms: Millis) -> Iterator[Probl
     if not apply.is_key_holder(sharing) or node.election is None or node.election.leader is None:
         return
     primary = node.election.leader.host
-    if primary != node.host and primary not in sharing.failover.role_reports:
+    standbys = {node.host, *node.get_other_key_holder_endpoints()} - {primary}
+    if not standbys or (primary != node.host and primary not in sharing.failover.role_reports):
         return
     provided = _get_reports(sharing, primary, now_ms)
     if provided is None or any(report.is_on for report in _filter_targets(provided)):
         return
-    for host in sorted({node.host, *node.get_other_key_holder_endpoints()} - {primary}):
+    for host in sorted(standbys):
         targets = _filter_targets(_get_reports(sharing, host, now_ms) or ())
         if any(report.is_on and report.own for report in targets):
             yield build_problem(
