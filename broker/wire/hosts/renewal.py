@@ -233,3 +233,13 @@ class ForceRenewal(APIRequest[Ack], frozen=True, tag="force-renewal"):
     """Renew this node's certificate now, even if it is not due."""
 
     operator: Text = ""
+
+
+@endpoint(
+    "POST /v1/deployments/wake",
+    "Have this host read its services' files now.",
+    scope="uid",
+    idempotent=False,
+)
+class WakeRenewalWorkers(APIRequest[Ack], frozen=True, tag="wake-renewal-workers"):
+    """Start the renewal workers' next iteration now. It does only what is due."""

@@ -135,6 +135,7 @@ def test_routes_that_handle_secrets_are_restricted_to_the_local_user() -> None:
 
 
 NON_IDEMPOTENT_ROUTES = {
+    ("POST", "/v1/deployments/wake"),
     ("POST", "/v1/ca/slots"),
     ("POST", "/v1/ca/recovery-kit"),
     ("POST", "/v1/ca/reclaim"),

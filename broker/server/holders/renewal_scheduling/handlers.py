@@ -248,6 +248,14 @@ def force_own_certificate_renewal(
     return Ack()
 
 
+@handler(by=Service.CONSOLE)
+def wake_renewal_workers(
+    _renewal: RenewalState, batch: Batch, _caller: Caller, _request: wire.WakeRenewalWorkers
+) -> Ack:
+    batch.publish(WorkAvailable(Service.RENEWAL))
+    return Ack()
+
+
 @handler(by=Service.GATEWAY)
 def queue_key_and_csr_generation(
     renewal: RenewalState, batch: Batch, caller: Caller, request: wire.StartRekey

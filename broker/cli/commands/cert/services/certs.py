@@ -47,10 +47,10 @@ from broker.common.text import abbreviate_list
 from broker.wire.certificates.deployments import DeploymentReport, SourceFault, judge_report
 from broker.wire.console_api import CertificateView
 from broker.wire.hostname import is_dns_name
+from broker.wire.hosts.renewal import WakeRenewalWorkers
 from broker.wire.monitoring.problems import ProblemCode
 
 REQUEST_TIMEOUT_MS = 30_000
-"""The node looks at its service certificates every few seconds."""
 APPROVAL_TIMEOUT_MS = 900_000
 """How long a person at a terminal waits for an operator."""
 DECISION_WAIT_MS = 3_000
@@ -182,6 +182,8 @@ class ServiceFiles(msgspec.Struct, frozen=True):
             is_answer = status.request_id == request.request_id and not status.is_probing
             return status if is_answer and not (approved and status.awaits_approval) else None
 
+        with suppress(MeshError):  # the node also finds the request by itself, within seconds
+            ctx.create_api_client().call(WakeRenewalWorkers())
         timeout_ms = REQUEST_TIMEOUT_MS + (config.probe_wait_ms if config.probes else 0)
         # A rollback reloads the service a second time.
         timeout_ms += (

@@ -23,6 +23,7 @@ from broker.common.errors import NotPrimaryError
 from broker.common.host.service_files import SERVICES_DIR
 from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.paths import Paths
+from broker.wire.base import Ack
 from broker.wire.certificates.deployments import DeploymentReport
 from broker.wire.console_api import CertificateView
 from tests.support.cli.cli_runner import Certmesh
@@ -80,6 +81,19 @@ def test_cert_add_on_member_has_the_node_request_the_names(
     assert (config.label, config.command) == ("wiki", ("reload", "-x"))
     assert request.names == ("wiki.home.arpa",)
     assert config.probes == ("tcp://127.0.0.1:443", "tcp://wiki:8443")
+
+
+@pytest.mark.parametrize("has_route", [True, False])
+@pytest.mark.usefixtures("service_certificates_dir")
+def test_cert_add_wakes_the_node_and_waits_even_if_that_fails(
+    home: Path, console: FakeConsole, *, has_route: bool
+) -> None:
+    wake = ("POST", "/v1/deployments/wake")
+    if has_route:
+        console.answer(*wake, Ack())
+    done = run_cli_command(home, "cert", "add", "wiki")
+    assert [(one.method, one.path) for one in console.asked].count(wake) == 1
+    assert done.exit_code == Exit.CONFLICT
 
 
 @pytest.mark.long

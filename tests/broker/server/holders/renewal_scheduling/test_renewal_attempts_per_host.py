@@ -18,7 +18,12 @@ from broker.server.engine.host_reports.presence import MemberPresence
 from broker.server.engine.processes.leases import LEASE_MS_MAX
 from broker.wire.base import Ack
 from broker.wire.events import WorkAvailable
-from broker.wire.hosts.renewal import ForceRenewal, ReportOwnCertificate, StartRekey
+from broker.wire.hosts.renewal import (
+    ForceRenewal,
+    ReportOwnCertificate,
+    StartRekey,
+    WakeRenewalWorkers,
+)
 from broker.wire.hosts.roster import AuthenticatedPeer
 from broker.wire.ids import Service
 from broker.wire.processes.work import (
@@ -247,6 +252,14 @@ def test_expired_member_does_not_cause_busy_polling(mesh: RenewalHarness) -> Non
     assert answer.lease is None
     mesh.wait(1)
     assert mesh.send_lease_work_request().next_in_ms == 60_000
+
+
+def test_waking_the_renewal_workers_starts_no_renewal(mesh: RenewalHarness) -> None:
+    mesh.wait(61)
+    events = len(mesh.broker.events)
+    mesh.broker.ask(Service.CONSOLE, WakeRenewalWorkers(), Ack)
+    assert mesh.broker.events[events:] == [WorkAvailable(Service.RENEWAL)]
+    assert mesh.send_lease_work_request().lease is None
 
 
 def test_second_forced_renewal_within_interval_is_throttled(mesh: RenewalHarness) -> None:
