@@ -75,6 +75,10 @@ class APIClient:
         self._unreachable_error = unreachable_error
         self._operator = validate_operator_name(operator) if operator else ""
 
+    def limit_timeout(self, timeout_ms: int) -> None:
+        """Wait at most this long for each response, even if `--timeout` allows more."""
+        self._timeout_ms = min(self._timeout_ms, timeout_ms)
+
     def connect(self, timeout_s: float) -> socket.socket:
         while True:
             try:

@@ -50,6 +50,7 @@ from broker.wire.hostname import is_dns_name
 from broker.wire.hosts.renewal import WakeRenewalWorkers
 from broker.wire.monitoring.problems import ProblemCode
 
+WAKE_TIMEOUT_MS = 1_000
 REQUEST_TIMEOUT_MS = 30_000
 APPROVAL_TIMEOUT_MS = 900_000
 """How long a person at a terminal waits for an operator."""
@@ -182,8 +183,7 @@ class ServiceFiles(msgspec.Struct, frozen=True):
             is_answer = status.request_id == request.request_id and not status.is_probing
             return status if is_answer and not (approved and status.awaits_approval) else None
 
-        with suppress(MeshError):  # the node also finds the request by itself, within seconds
-            ctx.create_api_client().call(WakeRenewalWorkers())
+        _wake_node(ctx)
         timeout_ms = REQUEST_TIMEOUT_MS + (config.probe_wait_ms if config.probes else 0)
         # A rollback reloads the service a second time.
         timeout_ms += (
@@ -207,6 +207,14 @@ class ServiceFiles(msgspec.Struct, frozen=True):
             )
             or status
         )
+
+
+def _wake_node(ctx: CLIContext) -> None:
+    """Have the node look for requests now. If this fails, it does so within a few seconds."""
+    with suppress(MeshError):
+        api = ctx.create_api_client()
+        api.limit_timeout(WAKE_TIMEOUT_MS)
+        api.call(WakeRenewalWorkers())
 
 
 def check_label(label: str) -> None:
@@ -241,9 +249,12 @@ def _ensure_directory(directory: Path) -> None:
 
 
 def build_incomplete_error(
-    ctx: CLIContext, summary: str, status: ServiceStatus | None
+    ctx: CLIContext, summary: str, status: ServiceStatus | None, *, is_retried: bool = True
 ) -> ConflictError:
-    """Build the error for a request that failed or timed out."""
+    """Build the error for a request that failed or timed out.
+
+    `is_retried` says whether the node goes on with the request by itself.
+    """
     if status is not None and (fault := _get_source_fault(status.report)):
         return ConflictError(f"{summary}: {fault.reason}", hint=fault.remedy)
     detail = (status and status.fault) or "no response from the node yet"
@@ -251,6 +262,8 @@ def build_incomplete_error(
         hint = "after the approval, this host finishes by itself; check with"
     elif status is not None and status.is_paused:
         hint = "find the cause in the service's log, fix it and repeat this command; check with"
+    elif not is_retried:
+        hint = "repeat this command later, as this host retries only renewals that are due; see"
     else:
         hint = "this host keeps retrying; check progress with"
     if status is not None and status.remedy:
@@ -285,7 +298,9 @@ def renew_service(ctx: CLIContext, label: str, *, wait: bool, dry_run: bool) -> 
         status = service.wait(ctx, config, request)
         after = status.report if status else before
         if not _has_renewed(config, before, status):
-            error = build_incomplete_error(ctx, f"{label} was not renewed", status)
+            is_retried = status is None or after.step != "issue" or bool(config.source)
+            summary = f"{label} was not renewed"
+            error = build_incomplete_error(ctx, summary, status, is_retried=is_retried)
             raise RenewalFailedError(error.detail, hint=error.hint)
     if ctx.json:
         payload = {"host": service.host, "service": label, "dry_run": dry_run}

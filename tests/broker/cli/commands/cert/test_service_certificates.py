@@ -3,11 +3,14 @@
 import os
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import msgspec
 import pytest
 from click.testing import CliRunner, Result
 
+from broker.cli.api import client
+from broker.cli.commands.cert.services import certs
 from broker.cli.commands.cert.services.certs import ServiceFiles
 from broker.cli.root_command import root
 from broker.cli.service.unit import ROOT_VARIABLE
@@ -94,6 +97,18 @@ def test_cert_add_wakes_the_node_and_waits_even_if_that_fails(
     done = run_cli_command(home, "cert", "add", "wiki")
     assert [(one.method, one.path) for one in console.asked].count(wake) == 1
     assert done.exit_code == Exit.CONFLICT
+
+
+@pytest.mark.usefixtures("service_certificates_dir")
+def test_long_timeout_does_not_apply_to_waking_the_node(
+    home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    connect = Mock(wraps=client.connect_unix_socket)
+    monkeypatch.setattr(client, "connect_unix_socket", connect)
+    monkeypatch.setattr(certs, "poll_until_result_or_timeout", lambda *_: None)
+    run_cli_command(home, "cert", "add", "wiki", "--timeout", "60s")
+    timeouts_s = [call.args[1] for call in connect.call_args_list]
+    assert (timeouts_s[0], min(timeouts_s)) == (60, 1)
 
 
 @pytest.mark.long

@@ -11,7 +11,12 @@ from broker.cli.commands.cert.services.certs import ServiceFiles
 from broker.cli.context import CLIContext
 from broker.common.deploy.service import ServiceDescription, read_config
 from broker.common.deploy.sites import read_sites
-from broker.common.errors import ApprovalDeniedError, ApprovalPendingError, NameNotAllowedError
+from broker.common.errors import (
+    ApprovalDeniedError,
+    ApprovalPendingError,
+    NameNotAllowedError,
+    PeerUnreachableError,
+)
 from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.paths import Paths
 from broker.wire.certificates.deployments import Deployment
@@ -224,6 +229,18 @@ def test_name_that_is_granted_again_returns_at_the_next_renewal(member, certmesh
     member.names = (WIKI, DOCS)
     certmesh("cert", "renew", "wiki")
     assert ServiceFiles("nas", member.directory, "wiki").read_leaf().names == (WIKI, DOCS)
+
+
+def test_failed_renewal_says_to_repeat_it_and_that_works(member, certmesh):
+    certmesh(*ADD)
+    serial, sign = member.report.serial, member.sign_service_csr
+    member.sign_service_csr = Mock(side_effect=PeerUnreachableError("atlas is down"))
+    done = certmesh("--json", "cert", "renew", "wiki")
+    assert done.status == Exit.FAILED
+    assert "repeat this command" in done.body["hint"]
+    member.sign_service_csr = sign
+    assert certmesh("cert", "renew", "wiki").status == Exit.OK
+    assert member.report.serial != serial
 
 
 @pytest.mark.parametrize("words", ["=--all", "=lxc:a", "=a --restart a", "=a --for nginx"])
