@@ -73,6 +73,8 @@ def expect_dead_code(page, headline):
 @pytest.mark.parametrize("width", [390, 1280])
 def test_code_is_withdrawn_when_the_node_stops(page, console, tmp_path, width):
     page.set_viewport_size({"width": width, "height": 780})
+    # A refresh that is in flight during a stop may be told, correctly, that the link has ended.
+    run_in_console(console, lambda service: service._dashboard.close())
     run_in_console(console, lambda service: service.close())
     expect_dead_code(page, LOST)
     expect(page.locator("#password")).to_be_visible()
