@@ -2,7 +2,8 @@
 
 The primary includes the list in every probe reply. A standby mirrors the list and raises no alerts
 of its own while the primary responds, because the primary monitors every member. The next primary
-therefore neither repeats a notification nor misses the recovery.
+therefore neither repeats a notification nor misses the recovery, unless it was sent after the last
+probe.
 """
 
 from functools import partial

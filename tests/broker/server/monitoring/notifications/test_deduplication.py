@@ -9,6 +9,7 @@ import pytest
 from broker.common.clock import wall_clock_s
 from broker.server.monitoring.notifications.deduplication import copy_sent_alerts_from_primary
 from broker.wire.base import Ack
+from broker.wire.cluster.failover import StepDown, StepDownAnswer
 from broker.wire.cluster.failover_probes import HelloAnswer, KeyHolderProbe
 from broker.wire.cluster.signed_statements import SignedStatementGossip
 from broker.wire.hosts.renewal import ReportOwnCertificate
@@ -112,6 +113,35 @@ def test_new_primary_notifies_recovery_without_repeating_alert(home: Path, host:
         run_notification_checks(mesh)
         assert list_notified_events(mesh["birch"])[1:] == [("renewal.recovered", host)]
         assert list_notified_events(mesh["atlas"]) == [("hook.failed", host)]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("is_copied", "is_over", "expected"),
+    [
+        (True, False, []),
+        (True, True, ["renewal.recovered"]),
+        (False, False, ["hook.failed"]),
+        (False, True, []),
+    ],
+)
+def test_successor_of_a_switchover_knows_only_the_alerts_that_it_has_copied(
+    home: Path, expected: list[str], *, is_copied: bool, is_over: bool
+) -> None:
+    with mesh_with_notifications(home, "birch", "nas") as mesh:
+        mesh.nominate_standby("birch")
+        report_deployment_state(mesh, "nas", "failed", HOOK_ERROR)
+        mesh.run(3_000, until=lambda: list_notified_events(mesh["atlas"]))
+        if is_copied:
+            run_notification_checks(mesh)
+        mesh["atlas"].ask(Service.CONSOLE, StepDown(operator="ann"), StepDownAnswer)
+        mesh.run(20_000, until=lambda: mesh.is_active_primary(mesh["birch"]))
+        if is_over:
+            report_deployment_state(mesh, "nas", "served")
+        mesh.run(20_000)
+        assert list_notified_events(mesh["atlas"]) == [("hook.failed", "nas")]
+        sent = list_notified_events(mesh["birch"])
+        assert [event for event, host in sent if host == "nas"] == expected
 
 
 @pytest.mark.long
