@@ -48,7 +48,7 @@ def issue_revoked_test_certificates(
         raise ThrottledError(
             "too many requests for CRL test certificates", retry_after_ms=TEST_CERT_QUOTA.every_ms
         )
-    issue.check_clock_accurate_enough_to_sign(authority, caller)
+    issue.check_clock_accurate_enough_to_sign(authority, caller, issuer)
     csr = parse_csr(request.csr)
     subject = issue.build_member_certificate_subject(member)
     issue.check_csr_names_allowed_for_subject(mesh, csr, subject)

@@ -276,7 +276,7 @@ def sign_member_certificate(
     """
     mesh = authority.node.require_active_primary_role()
     issuer = authority.get_unlocked_issuer_or_raise()
-    check_clock_accurate_enough_to_sign(authority, caller)
+    check_clock_accurate_enough_to_sign(authority, caller, issuer)
     check_csr_names_allowed_for_subject(mesh, request, subject)
     reject_compromised_key(authority.ledger, request.key_hash)
     policy = mesh.policy
@@ -326,14 +326,16 @@ def make_serial_from_random_bytes(random_bytes: bytes) -> int:
 CLOCK_RETRY_MS = 60_000
 
 
-def check_clock_accurate_enough_to_sign(authority: AuthorityState, caller: Caller) -> None:
+def check_clock_accurate_enough_to_sign(
+    authority: AuthorityState, caller: Caller, issuer: Issuer
+) -> None:
     """Refuse to sign if this machine's clock is off by more than a day.
 
     Raises:
         ClockSkewError: The clock disagrees with peers or with its own history, or is earlier than
             the CA certificate's notBefore.
     """
-    not_before = authority.get_unlocked_issuer_or_raise().facts.not_before
+    not_before = issuer.facts.not_before
     if caller.now < not_before - REFUSE_S:
         raise ClockSkewError(
             f"this machine's clock is {format_duration_floor(not_before - caller.now)} before "

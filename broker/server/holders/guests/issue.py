@@ -70,7 +70,7 @@ def issue_guest_certificate(
     if not guest.is_active:
         raise RevokedError(f"{guest.label} was revoked", hint="add it again on the CA")
     reject_compromised_key(guests.ledger, order.request.key_hash)
-    issue.check_clock_accurate_enough_to_sign(guests.authority, caller)
+    issue.check_clock_accurate_enough_to_sign(guests.authority, caller, issuer)
     names = canonicalize_sans(order.names) or guest.names
     if not names:
         raise ConflictError(

@@ -80,7 +80,7 @@ def sign_in(
     _require_room(ledger, label, caller.now)
     standby_levels.require_support(roster.node, "sign-in for people", LoginUsed)
     issuer = roster.authority.get_unlocked_issuer_or_raise()
-    issue.check_clock_accurate_enough_to_sign(roster.authority, caller)
+    issue.check_clock_accurate_enough_to_sign(roster.authority, caller, issuer)
     require_unexpired_issuer(issuer.not_after, caller.now)
     not_after = UnixSeconds(min(caller.now + config.lifetime_s, issuer.not_after))
     period = (UnixSeconds(caller.now - BACKDATE_S), not_after)

@@ -240,7 +240,8 @@ def force_own_certificate_renewal(
     if renewal.node.membership is None:
         raise errors.NoMeshError("this host belongs to no mesh", hint="certmesh join INVITE")
     if renewal.node.role == "primary":
-        issue.check_clock_accurate_enough_to_sign(renewal.authority, caller)
+        issuer = renewal.authority.get_unlocked_issuer_or_raise()
+        issue.check_clock_accurate_enough_to_sign(renewal.authority, caller, issuer)
     rate_limit.enforce_own_renewal_rate_limit(renewal, caller)
     renewal.request_forced_renewal()
     renewal.own_failure = ""

@@ -89,7 +89,7 @@ def prepare_ssh_ca_for_signing(
     This also publishes the SSH CA keys.
     """
     issuer = roster.authority.get_unlocked_issuer_or_raise()
-    issue.check_clock_accurate_enough_to_sign(roster.authority, caller)
+    issue.check_clock_accurate_enough_to_sign(roster.authority, caller, issuer)
     publish_ssh_ca_keys_in_bundle(roster, batch)
     pin = compute_sha256_fingerprint(issuer.root_der)
     if ssh_trust.is_ssh_ca_key_revoked(roster.ledger, pin, usage):
