@@ -19,7 +19,7 @@ from broker.common.certfiles.x509_fields import load_third_party_certificate
 from broker.common.clock import wall_clock_s
 from broker.common.deploy import source_files
 from broker.common.deploy.messages import Source
-from broker.common.deploy.source_certificate import is_covered
+from broker.common.deploy.source_certificate import load_roots
 from broker.common.deploy.source_faults import RENEW_ADVICE, SourceRefusedError
 from broker.common.errors import FileRejectedError
 
@@ -79,7 +79,7 @@ def read(source: Source) -> Pair:
 
 def _require_trusted(source: Source, chain: tuple[bytes, ...]) -> None:
     path = source.certificate
-    if not (roots := source_files.load_roots(source)):
+    if not (roots := load_roots(source)):
         raise FileRejectedError(
             f"this host has no trusted roots to check {path} with",
             hint="install the package ca-certificates",
@@ -99,12 +99,3 @@ def _require_trusted(source: Source, chain: tuple[bytes, ...]) -> None:
         f"clients would reject {path}, because {problem.detail}",
         hint=_CHAIN_HINTS.get(problem.kind, "get a certificate that clients accept"),
     )
-
-
-def list_covered(wanted: tuple[str, ...], names: tuple[str, ...]) -> tuple[str, ...]:
-    lowered = tuple(map(str.lower, names))
-    return tuple(name for name in wanted if is_covered(name, lowered))
-
-
-def list_uncovered(wanted: tuple[str, ...], names: tuple[str, ...]) -> list[str]:
-    return [name for name in wanted if not is_covered(name, names)]

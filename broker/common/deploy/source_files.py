@@ -16,16 +16,10 @@ from broker.common.certfiles.x509_fields import PARSE_ERRORS
 from broker.common.clock import wall_clock_s
 from broker.common.deploy import reader_process, traefik_store
 from broker.common.deploy.messages import Source
-from broker.common.deploy.source_certificate import SourceCertificate
+from broker.common.deploy.source_certificate import SourceCertificate, load_roots
 from broker.common.deploy.source_faults import SourceRefusedError
 from broker.common.errors import FileRejectedError
-from broker.common.host import system_roots
 from broker.common.runtime import unsafe_dirs
-
-
-def load_roots(source: Source) -> tuple[bytes, ...]:
-    """Return the DER roots that the source's certificate must lead to, in a file or on a port."""
-    return source.roots or system_roots.load()
 
 
 def read_certificate(source: Source) -> SourceCertificate:

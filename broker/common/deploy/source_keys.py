@@ -27,7 +27,8 @@ def compute_id(fullchain: bytes) -> str:
 def fetch(source: Source | None, request: DeployRequest, directory: Path) -> DeployResult:
     """Keep the source's current key, and return its certificates or why the pair is refused."""
     from broker.common.deploy import source_moves  # noqa: PLC0415 (a third of the helper's start time)
-    from broker.common.deploy.source import list_covered, read  # noqa: PLC0415
+    from broker.common.deploy.source import read  # noqa: PLC0415
+    from broker.common.deploy.source_certificate import list_covered  # noqa: PLC0415
 
     if source is None:
         reason = "root has recorded no --from for this service"

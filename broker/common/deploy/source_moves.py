@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from broker.common.deploy import reader_process, source_faults
 from broker.common.deploy import source as reader
 from broker.common.deploy.messages import MovedSource, Source
+from broker.common.deploy.source_certificate import list_uncovered
 from broker.common.errors import FileRejectedError
 
 ENTRIES_MAX = 4096
@@ -31,7 +32,7 @@ def find(source: Source) -> MovedSource | None:
             if source_faults.describe_error(error).cause == "slow":
                 break
             continue
-        lacks = tuple(reader.list_uncovered(source.names, pair.names))
+        lacks = tuple(list_uncovered(source.names, pair.names))
         if not lacks or lacks != source.names:
             found.append(MovedSource(other, pair.not_after, lacks))
     return max(found, key=lambda moved: (-len(moved.lacks), moved.not_after), default=None)

@@ -148,12 +148,13 @@ def test_preloading_is_disabled_if_a_module_fails_to_import() -> None:
 
 
 @pytest.mark.long
-def test_preloading_leaves_out_charset_detection() -> None:
+def test_preloading_leaves_out_what_an_idle_node_does_not_need() -> None:
     code = "import sys; from workers.shared.supervisord.preload import PreloadedPrograms as P; "
     code += "P.load(); print(*(name for name, module in sys.modules.items() if module))"
     arguments = [sys.executable, "-W", "error", "-c", code]
     done = subprocess.run(arguments, capture_output=True, text=True, check=True, timeout=60)
-    assert {"requests", "charset_normalizer"} & {*done.stdout.split()} == {"requests"}
+    unneeded = {"charset_normalizer", "difflib", "broker.common.certfiles.loader"}
+    assert {"requests", *unneeded} & {*done.stdout.split()} == {"requests"}
     assert not done.stderr
 
 

@@ -7,9 +7,9 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from broker.common.deploy import source_files
 from broker.common.deploy.messages import Source
 from broker.common.deploy.service import SavedService, ServiceDescription, ServiceStatus
+from broker.common.deploy.source_certificate import load_roots
 from broker.common.host.addresses import is_local_address
 from broker.common.settings.probe_target import parse_tls_probe_target
 from workers.renewal import probe
@@ -91,7 +91,7 @@ def _probe_public(
 ) -> ServedCertificate:
     """Probe as a client with the source's roots. The mesh's may be one, so its CRL applies."""
     served = probe.fetch_served_certificate(
-        target, name, source_files.load_roots(source), revoked, is_public=True
+        target, name, load_roots(source), revoked, is_public=True
     )
     replaced: set[str] = set()
     with contextlib.suppress(*READ_ERRORS):

@@ -13,7 +13,7 @@ from broker.common.clock import boottime_ms, wall_clock_s
 from broker.common.deploy import source_faults, source_keys
 from broker.common.deploy.messages import DeployResult, MovedSource, Source
 from broker.common.deploy.service import CommandRequest, ServiceStatus
-from broker.common.deploy.source import list_covered, list_uncovered
+from broker.common.deploy.source_certificate import list_covered, list_uncovered
 from broker.wire.certificates.deployments import SourceFault
 from workers.renewal.certificate_deployer import CertificateDeployer
 from workers.renewal.deployment import machine

@@ -9,7 +9,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec.structs import replace
 from typing_extensions import override
 
-from broker.common.deploy.source import list_covered
+from broker.common.deploy.source_certificate import list_covered
 from workers.shared.certificates import versions
 from workers.shared.certificates.store import VERSIONS_MIN, CertificateStore, InstallResult
 

@@ -4,7 +4,6 @@ A list names a machine by its ID, and a person by their name. Holders are always
 that passes to another device takes no access with it.
 """
 
-import difflib
 from collections.abc import Iterator
 from functools import cached_property
 from typing import NamedTuple
@@ -140,6 +139,8 @@ class Directory:
             )
         if machine := known.get(MEMBER_PREFIX + name):
             return f"{name} is a host; give {HOST_PREFIX}{name}"
+        import difflib  # noqa: PLC0415 (costs memory on every node, and only a typo needs it)
+
         addresses = [other for other in known if other.partition("@")[0] == name]
         if nearest := addresses or difflib.get_close_matches(name, known):
             return f"did you mean {' or '.join(nearest[:3])}?"

@@ -3,7 +3,6 @@
 Root and administrators change a list. A site's host sets only the first one, and can empty it.
 """
 
-import difflib
 from collections.abc import Iterator, Mapping, Sequence
 
 from broker.common import errors
@@ -228,6 +227,8 @@ def _choose_one(
                 hint=f"on {service.host.host}, run certmesh cert edit {guest.service} --allow "
                 "PERSON; for a site that you configure, see certmesh trust check --managed",
             )
+    import difflib  # noqa: PLC0415 (costs memory on every node, and only a typo needs it)
+
     nearest = difflib.get_close_matches(name, [one.guest.service for one in sites])
     raise errors.NotFoundError(
         f"no site is named {name[:80]!r}",

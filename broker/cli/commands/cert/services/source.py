@@ -92,6 +92,7 @@ def choose_names(
     from broker.cli.commands.cert.services import source_bundle  # noqa: PLC0415 (slow import)
     from broker.common.deploy import source as reader  # noqa: PLC0415
     from broker.common.deploy import source_files  # noqa: PLC0415
+    from broker.common.deploy.source_certificate import list_uncovered  # noqa: PLC0415
 
     assert config.source is not None
     wanted = tuple(name for name in (*kept, *added) if name not in removed)
@@ -101,15 +102,15 @@ def choose_names(
         source_bundle.require_whole_chain(source, certificate)
         offered = reader.read(source).names
         source_files.require_readable_after_renewal(source)
-    if certificate.stored_key and added and reader.list_uncovered(wanted, offered):
+    if certificate.stored_key and added and list_uncovered(wanted, offered):
         raise ConflictError(
             f"no one certificate in {source.certificate} has {abbreviate_list(wanted)}",
             hint="add a service for each certificate, or have Traefik get one with all these names",
         )
     hint = f"choose from {abbreviate_list(offered)}"
-    if missing := reader.list_uncovered(tuple(added), offered):
+    if missing := list_uncovered(tuple(added), offered):
         raise ConflictError(f"{config.source.certificate} lacks {missing[0]}", hint=hint)
-    lacking = reader.list_uncovered(tuple(kept), offered)
+    lacking = list_uncovered(tuple(kept), offered)
     chosen = [name for name in (*kept, *added) if name not in lacking] or offered
     names = tuple(dict.fromkeys(name for name in chosen if name not in removed))
     if not names:

@@ -10,7 +10,7 @@ from broker.common.certfiles import chain_check
 from broker.common.clock import wall_clock_s
 from broker.common.deploy import reader_process, source_files
 from broker.common.deploy.messages import Source
-from broker.common.deploy.source_certificate import SourceCertificate
+from broker.common.deploy.source_certificate import SourceCertificate, load_roots
 from broker.common.errors import FileRejectedError
 
 _SUFFIXES = frozenset({".pem", ".crt", ".cer", ".ca", ".ca-bundle", ".bundle", ".chain"})
@@ -19,7 +19,7 @@ _FILES_MAX = 32
 
 def require_whole_chain(source: Source, certificate: SourceCertificate) -> None:
     """Raise `FileRejectedError`, with the line that joins the files, if a bundle is missing."""
-    roots = source_files.load_roots(source)
+    roots = load_roots(source)
     now = wall_clock_s()
     problem = chain_check.find_chain_problem(certificate.chain, roots, now) if roots else None
     if problem is None or certificate.stored_key:
