@@ -57,7 +57,8 @@ class LiveCASearch(msgspec.Struct):
 
     Attributes:
         since_ms: When the operator's command began, on this node's boot-time clock.
-        found: The first evidence of a running CA. Later silence does not take it back.
+        found: The evidence of a running CA. Later silence does not take it back. A machine's own
+            answer replaces a witness's, because it gives the address at which to poll it.
         pins: The root fingerprints of the hosts that have answered.
     """
 
@@ -116,8 +117,8 @@ class LiveCASearch(msgspec.Struct):
             self._record_witness(endpoint.host, info, now_ms)
         elif info is None or info.is_stopped:
             inquiry.failures += 1
-        else:
-            self.found = self.found or LiveCA(endpoint.host, endpoint.addresses[0])
+        elif self.found is None or self.found.witness:
+            self.found = LiveCA(endpoint.host, endpoint.addresses[0])
 
     def _record_witness(self, host: str, info: PublicMeshInfoReply | None, now_ms: Millis) -> None:
         contact = None if info is None else info.primary_contact

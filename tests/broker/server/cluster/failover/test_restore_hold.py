@@ -54,6 +54,20 @@ def test_restored_node_holds_if_the_old_machine_answers(open_mesh, is_locked):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("first", ["atlas", "birch"])
+def test_hold_names_the_old_machines_address_whoever_answers_first(open_mesh, monkeypatch, first):
+    pick_due = LiveCASearch.pick_due
+
+    def pick_in_order(search, now_ms):
+        return tuple(sorted(pick_due(search, now_ms), key=lambda one: one.host != first))
+
+    monkeypatch.setattr(LiveCASearch, "pick_due", pick_in_order)
+    mesh = open_mesh("birch")
+    spare = restore_beside_running_ca(mesh)
+    assert mesh.get_address(OLD) in wait_until_held(mesh, spare).text
+
+
+@pytest.mark.long
 def test_restored_node_holds_if_only_a_member_hears_from_the_old_machine(open_mesh):
     mesh = open_mesh("birch")
     mesh.partition("atlas", OLD)
