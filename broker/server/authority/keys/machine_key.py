@@ -13,6 +13,8 @@ member receives neither a CA key nor a certificate from the next CA until it has
 """
 
 import contextlib
+import hashlib
+from functools import partial
 
 from broker.common import errors
 from broker.common.runtime.secret_file import read_private_file
@@ -39,7 +41,9 @@ def get_or_create_public_key(authority: AuthorityState) -> str:
         LedgerDamagedError: The key file is damaged or accessible to other users.
         StorageError: The key file could not be written.
     """
-    return machine_key.derive_machine_public_key(_load_or_create_machine_key(authority))
+    secret = _load_or_create_machine_key(authority)
+    derive = partial(machine_key.derive_machine_public_key, secret)
+    return authority.machine_public_key.get(hashlib.sha256(secret).digest(), derive)
 
 
 def get_for_heartbeat(authority: AuthorityState) -> str:

@@ -15,6 +15,7 @@ from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.state import CoreState
 from broker.server.engine.core.subsystem import Subsystem
+from broker.server.engine.node.cache import SingleValueCache
 from broker.server.engine.node.state import NodeState
 from broker.server.engine.processes.state import ProcessRegistry
 from broker.server.ledger.rows import MemberRow
@@ -167,6 +168,7 @@ class AuthorityState(Subsystem):
         trust: Progress of trust synchronization and of a rollover.
         crls_installed: Number of CRLs installed from other nodes.
         expiry_dates: The last known expiry dates of the CA certificates and CRLs.
+        machine_public_key: Cached under a digest of the private key, which is not kept in memory.
         before_lock: Called just before the CA is locked, while it can still sign.
         start_renewal: Starts the renewal of a member whose SANs have changed in this batch.
     """
@@ -178,6 +180,7 @@ class AuthorityState(Subsystem):
     trust: TrustSyncState = msgspec.field(default_factory=TrustSyncState)
     crls_installed: int = 0
     expiry_dates: ExpiryDates = ExpiryDates()
+    machine_public_key: SingleValueCache[str] = msgspec.field(default_factory=SingleValueCache)
     before_lock: Callable[[Batch, Millis], None] = _noop
     start_renewal: Callable[[Batch, MemberRow], None] = _noop
 

@@ -52,7 +52,7 @@ def set_backup_copies(
     if request.mode != "off":
         recovery_kit.require_usable(backups.authority, mesh)
     member_ids = tuple(sorted({_require_eligible(node, host) for host in request.hosts}))
-    before = backups.ledger.get_backup_copies_setting()
+    before = node.get_backup_copies_setting()
     has_leftovers = request.mode == "off" and held_copies.list_held(node)
     if (request.mode, member_ids) != (before.mode, before.member_ids) or has_leftovers:
         fact = BackupCopiesSet(request.mode, member_ids, " ".join(request.hosts) or request.mode)
@@ -77,7 +77,7 @@ def _require_eligible(node: NodeState, host: str) -> str:
 def describe(backups: BackupState, now: UnixSeconds) -> wire.BackupCopies:
     """Return the primary's view of the copies, the keepers first."""
     node = backups.node
-    mode = backups.ledger.get_backup_copies_setting().mode
+    mode = node.get_backup_copies_setting().mode
     current = sorted(member.host for member in keepers.list_current(backups))
     hosts = [*current, *sorted(held_copies.list_held(node).keys() - current)]
     offered = fresh_copy.get_offered(backups)
@@ -130,7 +130,7 @@ def iter_problems(backups: BackupState, now: UnixSeconds) -> Iterator[HealthProb
             advice = f"fix the storage of {member.host}, or choose other hosts"
             action = Action("certmesh backup copies HOST", advice=advice)
             yield _make_problem(member.host, text, action, failure)
-    named = backups.ledger.get_backup_copies_setting().member_ids
+    named = node.get_backup_copies_setting().member_ids
     for member in filter(None, map(node.ledger.member, named)):
         has_own_backups = member.state == "active" and member.role != "member"
         if not has_own_backups and (obstacle := keepers.find_obstacle(node, member)):

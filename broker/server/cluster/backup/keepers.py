@@ -32,7 +32,7 @@ def find_obstacle(node: NodeState, member: MemberRow) -> str:
 
 def list_current(backups: BackupState) -> list[MemberRow]:
     """Return the keepers according to the setting and the roster as they are now."""
-    setting = backups.ledger.get_backup_copies_setting()
+    setting = backups.node.get_backup_copies_setting()
     saved = backups.copies.saved
     if setting.mode != "auto":
         return _list_eligible(backups.node, setting.member_ids)
@@ -51,7 +51,7 @@ def choose(backups: BackupState, now_ms: Millis, now: UnixSeconds) -> tuple[str,
     timeout_s = presence.compute_heartbeat_timeout_s(node)
     copies.uptimes = {key: up for key, up in copies.uptimes.items() if now - up.until <= timeout_s}
     current = [member.member_id for member in list_current(backups)]
-    if backups.ledger.get_backup_copies_setting().mode != "auto":
+    if node.get_backup_copies_setting().mode != "auto":
         return tuple(current)
     role = entrusted_hosts.Role(
         limit=KEEPERS_MAX,

@@ -91,7 +91,7 @@ def _is_unneeded(
 ) -> bool:
     """Return whether a host that is not a keeper should delete this copy."""
     node = backups.node
-    setting = backups.ledger.get_backup_copies_setting()
+    setting = node.get_backup_copies_setting()
     if setting.mode == "off":
         # A restore can bring back an `off` that is older than the copy.
         return held_copies.is_in_journal(node, copy) or copy.term < setting.term

@@ -6,6 +6,7 @@ from typing import Generic, TypeVar
 
 import msgspec
 
+from broker.server.ledger.features.backup_copies import CopiesSetting
 from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.rows import MeshRow, RolloverRow
 from broker.server.rules.pki.cross_sign import find_earliest_not_after
@@ -64,6 +65,7 @@ class MeshCache:
         self._cross_chains: SingleValueCache[tuple[CrossSignedChain, ...]] = SingleValueCache()
         self._roster: SingleValueCache[RosterSummary] = SingleValueCache()
         self._bundle_sequence: SingleValueCache[int] = SingleValueCache()
+        self._backup_copies: SingleValueCache[CopiesSetting] = SingleValueCache()
 
     def mesh(self, ledger: Ledger, *, may_be_stale: bool = False) -> MeshRow | None:
         return self._mesh.get(ledger.mesh_state_cache_key, ledger.mesh, may_be_stale=may_be_stale)
@@ -85,6 +87,9 @@ class MeshCache:
     def get_last_bundle_change_sequence(self, ledger: Ledger) -> int:
         """Return the sequence number of the last journal entry that changed the trust bundle."""
         return self._bundle_sequence.get(ledger.head.hash, ledger.get_last_bundle_change_sequence)
+
+    def get_backup_copies_setting(self, ledger: Ledger) -> CopiesSetting:
+        return self._backup_copies.get(ledger.head.hash, ledger.get_backup_copies_setting)
 
 
 def _read_cross_signed_chains(ledger: Ledger, pin: str) -> tuple[CrossSignedChain, ...]:

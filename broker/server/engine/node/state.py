@@ -20,6 +20,7 @@ from broker.server.engine.node import cache
 from broker.server.engine.node.logic.certificate import LocalCertificateState
 from broker.server.engine.node.logic.clock import ClockJumpDetector
 from broker.server.engine.node.logic.revocations import RememberedRevocations, RevocationEvidence
+from broker.server.ledger.features.backup_copies import CopiesSetting
 from broker.server.ledger.rows import MeshRow, RolloverRow
 from broker.server.rules.failover_election.clone_detection import CloneDetector
 from broker.server.rules.failover_election.election import Election
@@ -333,6 +334,9 @@ class NodeState(Subsystem):
     def get_last_bundle_change_sequence(self) -> int:
         """Return the sequence number of the last journal entry that changed the trust bundle."""
         return self._cache.get_last_bundle_change_sequence(self.ledger)
+
+    def get_backup_copies_setting(self) -> CopiesSetting:
+        return self._cache.get_backup_copies_setting(self.ledger)
 
     def require_active_primary_role(self) -> MeshRow:
         """Require that this node is the active primary and return the mesh row.

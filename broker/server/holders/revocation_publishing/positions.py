@@ -26,7 +26,10 @@ class RevocationPositions:
         if ledger.get_row_hash_at_sequence(self._sequence) != self._hash:  # a rollback or a merge
             self._newest = {}
             self._sequence = 0
+            self._hash = ""
         last = ledger.get_last_bundle_change_sequence()
+        if last == self._sequence:
+            return
         for term, sequence, at, payload in ledger.list_revocation_rows(self._sequence, last):
             if at > until:
                 last = sequence - 1

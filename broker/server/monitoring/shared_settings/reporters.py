@@ -134,9 +134,11 @@ def _get_content(sharing: SharingState, feature: str) -> store.Content:
 
 def _list_usable(sharing: SharingState, member: MemberRow | None = None) -> tuple[str, ...]:
     """Return the shared targets, but one on loopback only if the member is on this machine."""
+    urls = {kind: _get_content(sharing, kind).values.get(_SECTION + kind) for kind in OPTION_KEYS}
+    if not any(urls.values()):
+        return ()
     endpoint = member.endpoint if member else endpoints.get_primary_endpoint(sharing.node)
     is_here = endpoint is not None and all(map(is_loopback, endpoint.addresses))
-    urls = {kind: _get_content(sharing, kind).values.get(_SECTION + kind) for kind in OPTION_KEYS}
     return tuple(
         kind
         for kind, url in sorted(urls.items())

@@ -341,6 +341,16 @@ def test_primary_promoted_during_rollover_verifies_machine_keys(
             attacker.fetch_ca_key(cedar, new)
 
 
+def test_running_primary_records_its_replaced_machine_key(mesh: RolloverMesh) -> None:
+    primary = mesh.primary()
+    mesh.run(6_000)
+    assert get_roster_machine_key(mesh, primary.host) == read_machine_key_from_disk(primary)
+    primary.broker.paths.holder_key.write_bytes(OTHER_MACHINE_KEY)
+    mesh.run(6_000)
+    expected = derive_machine_public_key(OTHER_MACHINE_KEY)
+    assert get_roster_machine_key(mesh, primary.host) == expected
+
+
 def test_standby_with_changed_machine_key_must_be_nominated_again(mesh: RolloverMesh) -> None:
     _, new = start_rollover(mesh)
     cedar = mesh["cedar"]
