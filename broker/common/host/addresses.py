@@ -92,8 +92,14 @@ def is_local_address(address: str) -> bool:
         literal = ipaddress.ip_address(address)
     except ValueError:
         return True
-    # Packets to 127.0.0.2 come from 127.0.0.1.
-    return literal.is_loopback or _get_route_source_address(str(literal)) == str(literal)
+    if literal.is_loopback:
+        return True
+    if literal.is_multicast:
+        return False
+    # Unless the socket is bound, packets to a secondary IPv4 address come from its subnet's first.
+    # Binding alone proves nothing under `ip_nonlocal_bind`, but connecting then fails.
+    bind = str(literal) if isinstance(literal, ipaddress.IPv4Address) else ""
+    return _get_route_source_address(str(literal), bind) == str(literal)
 
 
 def is_on_internal_bridge(address: str) -> bool:
@@ -159,7 +165,7 @@ def resolve_wildcard_bind_address(host: str) -> str:
     )
 
 
-def _get_route_source_address(target: str) -> str:
+def _get_route_source_address(target: str, bind: str = "") -> str:
     """Return the source address for packets to `target`, or "" if there is no route."""
     family = socket.AF_INET6 if ":" in target else socket.AF_INET
     try:
@@ -167,6 +173,8 @@ def _get_route_source_address(target: str) -> str:
             if family == socket.AF_INET6:
                 preferred = (IPV6_ADDR_PREFERENCES, IPV6_PREFER_SRC_PUBLIC)
                 sock.setsockopt(socket.IPPROTO_IPV6, *preferred)
+            if bind:
+                sock.bind((bind, 0))
             sock.connect((str(ipaddress.ip_address(target)), DISCARD_PORT))
             return str(sock.getsockname()[0]).partition("%")[0]
     except (OSError, ValueError):

@@ -37,7 +37,7 @@ def install() -> Iterator[None]:
         yield
 
 
-def _get_route_source_address(target: str) -> str:
+def _get_route_source_address(target: str, _bind: str = "") -> str:
     try:
         address = ipaddress.IPv4Address(target)
     except ValueError:

@@ -410,6 +410,6 @@ def test_unreachable_device_keeps_the_new_certificate_and_is_checked_later(
 def test_service_that_is_probed_by_its_hosts_name_is_no_device(monkeypatch, address, is_own):
     monkeypatch.setattr("socket.getaddrinfo", lambda *_: [(0, 0, 0, "", (address, 0))])
     monkeypatch.setattr(
-        "broker.common.host.addresses._get_route_source_address", lambda _: "192.0.2.1"
+        "broker.common.host.addresses._get_route_source_address", lambda *_: "192.0.2.1"
     )
     assert service_setup._is_on_this_host("tcp://wiki.lan:443") == is_own

@@ -86,9 +86,14 @@ def test_is_local_address_is_correct_with_ip_nonlocal_bind() -> None:
     assert _detect_addresses_in_namespace(LO + TWO_INTERFACES + NONLOCAL_BIND)[1:] == [True, False]
 
 
+def test_secondary_address_in_the_same_subnet_is_local() -> None:
+    setup = LO + TWO_INTERFACES + "ip addr add 10.9.0.6/24 dev eth0; "
+    assert _detect_addresses_in_namespace(setup)[1:] == [True, True]
+
+
 def test_is_local_address_distinguishes_local_from_remote() -> None:
     assert all(
         map(is_local_address, ("127.0.0.1", "127.0.0.2", "::1", "0:0:0:0:0:0:0:1", "nas.example"))
     )
-    assert not is_local_address("192.0.2.77")
+    assert not any(map(is_local_address, ("192.0.2.77", "224.0.0.251", "255.255.255.255")))
     assert all(map(is_local_address, detect_addresses()))
