@@ -18,7 +18,7 @@ from broker.server.engine.core.subsystem import Subsystem
 from broker.server.engine.node.cache import SingleValueCache
 from broker.server.engine.node.state import NodeState
 from broker.server.engine.processes.state import ProcessRegistry
-from broker.server.ledger.rows import MemberRow
+from broker.server.ledger.rows import MemberRow, MeshRow
 from broker.server.rules.pki.issuer import Issuer
 from broker.server.rules.pki.seal import DecryptedCAKeys
 from broker.server.rules.pki.seal_format import KeySlot, SealedKeys
@@ -196,8 +196,12 @@ class AuthorityState(Subsystem):
             NotPrimaryError: This node is not the active primary.
             CALockedError: The CA is locked.
         """
-        self.node.require_active_primary_role()
+        return self.require_ability_to_sign()[1]
+
+    def require_ability_to_sign(self) -> tuple[MeshRow, Issuer]:
+        """Return the mesh row and the issuer. This raises like `get_unlocked_issuer_or_raise`."""
+        mesh = self.node.require_active_primary_role()
         if self.keys.issuer is None:
             detail = f"the CA key on {self.node.host} is locked"
             raise CALockedError(detail, hint="certmesh ca unlock")
-        return self.keys.issuer
+        return mesh, self.keys.issuer

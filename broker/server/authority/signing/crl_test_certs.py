@@ -39,8 +39,7 @@ def issue_revoked_test_certificates(
         NotFoundError: The CA serves no CRL.
         ThrottledError: The caller exceeded the rate limit.
     """
-    mesh = authority.node.require_active_primary_role()
-    issuer = authority.get_unlocked_issuer_or_raise()
+    mesh, issuer = authority.require_ability_to_sign()
     member = authorize_member(authority.node, batch, caller, request.peer)
     if not authority.core.write_limiter.try_acquire(
         ("listed", member.member_id), caller.now_ms, TEST_CERT_QUOTA

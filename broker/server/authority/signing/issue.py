@@ -274,8 +274,7 @@ def sign_member_certificate(
             issue.
         NameNotAllowedError: The subject's names violate the policy.
     """
-    mesh = authority.node.require_active_primary_role()
-    issuer = authority.get_unlocked_issuer_or_raise()
+    mesh, issuer = authority.require_ability_to_sign()
     check_clock_accurate_enough_to_sign(authority, caller, issuer)
     check_csr_names_allowed_for_subject(mesh, request, subject)
     reject_compromised_key(authority.ledger, request.key_hash)

@@ -46,6 +46,11 @@ class PeerClockOffset(msgspec.Struct, frozen=True):
         """Whether at least one member reported and their clocks are within `REFUSE_S` of ours."""
         return self.members > 0 and abs(self.off_s) <= REFUSE_S
 
+    def describe(self) -> str:
+        members = f"{self.members} hosts" if self.members > 1 else "one host"
+        direction = "behind" if self.off_s > 0 else "ahead of"
+        return f"it is {format_duration_floor(abs(self.off_s))} {direction} {members}"
+
 
 NO_PEERS = PeerClockOffset(0, 0)
 
@@ -110,11 +115,8 @@ class ClockJumpDetector:
         self, now: UnixSeconds, now_ms: Millis, peers: PeerClockOffset
     ) -> ClockSkew | None:
         """Return the evidence that this clock is wrong, or None if there is none."""
-        members = f"{peers.members} hosts" if peers.members > 1 else "one host"
-        direction = "behind" if peers.off_s > 0 else "ahead of"
-        description = f"it is {format_duration_floor(abs(peers.off_s))} {direction} {members}"
         if peers.is_local_clock_far_from_peers:
-            return ClockSkew(peers.off_s, description)
+            return ClockSkew(peers.off_s, peers.describe())
         jumped_s = self._measure_jump_s(now, now_ms)
         if not peers.is_local_clock_close_to_peers and abs(jumped_s) > WARN_S:
             direction = "forward" if jumped_s > 0 else "back"
@@ -126,7 +128,7 @@ class ClockJumpDetector:
             )
         if abs(peers.off_s) > WARN_S:
             # A single member can trigger a warning, but never stop the CA.
-            return ClockSkew(max(-REFUSE_S, min(peers.off_s, REFUSE_S)), description)
+            return ClockSkew(max(-REFUSE_S, min(peers.off_s, REFUSE_S)), peers.describe())
         return None
 
 
