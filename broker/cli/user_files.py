@@ -107,7 +107,7 @@ def _require_backup_header(file: BinaryIO, path: Path) -> None:
     if not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
         raise StorageError(f"cannot read {path}: it is not a regular file")
     if os.pread(file.fileno(), len(FILE_MAGIC), 0) != FILE_MAGIC:
-        raise BackupRejectedError(f"{path.name} is not a certmesh backup")
+        raise BackupRejectedError(f"{path.name} is not a backup made by certmesh")
 
 
 @contextmanager

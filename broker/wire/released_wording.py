@@ -42,6 +42,30 @@ def strip_host(hint: str, host: str) -> str:
     return hint.removeprefix(f"on {host}: ")
 
 
+_HOST_BEFORE_COMMAND = (
+    r"(?:^\s*|[:,.] +|  |\(|\b(?:run|then|or|this) )[Oo]n (?P<host>[^,:]+)[,:]"
+    r"|\bthere\b(?! is| are)|\bon (?:the CA|the primary|that|each)\b"
+)
+_HOST_AFTER_COMMAND = (
+    r"(?:(?![,;:.](?:\s|$))[^`()\n])*?[`,]?(?: \w+)? (?:on (?P<host>(?:this )?[\w.-]*\w)|there\b)"
+)
+
+
+def infer_command_host(before: str, after: str) -> str | None:
+    """Return the host that a hint of 0.6.0 or earlier names in the prose around a command.
+
+    "" is a host without a name, as in `there`. None means that the prose names no host.
+    """
+    places = [*re.finditer(_HOST_BEFORE_COMMAND, before), re.match(_HOST_AFTER_COMMAND, after)]
+    place = next(filter(None, reversed(places)), None)
+    return None if place is None else place["host"] or ""
+
+
+def ends_with_article(before: str) -> bool:
+    """Return whether what follows is a noun, as in 0.6.0's `not a certmesh backup`."""
+    return re.search(r"\b(?:a|the) \Z", before) is not None
+
+
 def quotes_name(refusal: str, name: str) -> bool:
     """Return whether a stored refusal of the CA is about `name`, if it lists no names."""
     return repr(name) in refusal

@@ -77,8 +77,8 @@ class OrderHandler:
                 "userActionRequired",
                 problems.FORBIDDEN,
                 f"an operator must approve these names; verification words: {' '.join(view.words)}",
-                hint="compare them on the CA with certmesh approval list, approve the "
-                "request and try again",
+                hint="compare them (on the CA: certmesh approval list), approve the request and "
+                "try again",
             )
         return _build_order_response(signed.base_url, view.order, CREATED)
 

@@ -124,7 +124,7 @@ def _require_right_to_set_host_owner(caller: Caller) -> None:
     if caller.lacks_admin_scope or (caller.is_token_or_session and not caller.by_page):
         raise ForbiddenError(
             "this caller cannot give a host an owner",
-            hint="omit the owner, or on a CA host, run: certmesh invite create HOST --owner PERSON",
+            hint="omit the owner, or run on a CA host: certmesh invite create HOST --owner PERSON",
         )
 
 

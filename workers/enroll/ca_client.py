@@ -187,9 +187,8 @@ def find_ca_with_pinned_root(target: JoinTarget) -> CAClient:
     tried = "; ".join(item.detail for item in failures)
     raise PeerUnreachableError(
         f"cannot reach the CA at any of its addresses: {tried or 'the invite lists none'}",
-        hint="check that the CA is running (`certmesh status` on the CA), that its "
-        f"firewall allows port {target.port}, and that this host is on the same "
-        "network",
+        hint="check that the CA is running (on the CA: certmesh status), that its firewall allows "
+        f"port {target.port}, and that this host is on the same network",
     )
 
 

@@ -180,7 +180,7 @@ def build_join_target(request: EnrollRequest, host: str) -> JoinTarget:
     if not request.pin:
         raise errors.MalformedMessageError(
             "joining with a TOTP code requires the CA's fingerprint",
-            hint="get the fingerprint from `certmesh ca show` on the CA, and pass it with --pin",
+            hint="pass the fingerprint with --pin; to see it, on the CA: certmesh ca show",
         )
     address, port = parse_ca_url(request.url)
     return JoinTarget((address,), port, request.pin, None, host, request.sans, "totp", request.totp)
@@ -208,7 +208,7 @@ def check_clock_skew_and_invite_expiry(
         arguments = f"'{target.pattern}' --uses N" if target.pattern else target.host
         raise errors.InviteExpiredError(
             f"this invite for {target.pattern or target.host} expired {now - target.until} s ago",
-            hint=f"create a new one on the CA: certmesh invite create {arguments}",
+            hint=f"to create a new one, on the CA: certmesh invite create {arguments}",
         )
     return f"{clocks}; one of the clocks is wrong" if local_time - now >= MAX_CLOCK_AHEAD_S else ""
 
@@ -219,8 +219,8 @@ def _build_join_target_from_invite(
     if not is_for_host(ticket.host, host):
         raise errors.NameNotAllowedError(
             f"this invite is for {ticket.host}, but this host is {host}; it was not sent",
-            hint=f"use --node-name {ticket.host.replace('*', 'NAME')}, or create a new invite: "
-            f"certmesh invite create {host}",
+            hint=f"use --node-name {ticket.host.replace('*', 'NAME')}, or get a new invite. On "
+            f"the CA: certmesh invite create {host}",
         )
     name = None if ticket.server_name in {"", UNKNOWN_SERVER} else ticket.server_name
     sans = request.sans or ticket.sans

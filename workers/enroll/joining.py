@@ -156,7 +156,7 @@ class JoinAttempt:
         if ticket is None and target.method == "totp" and not mesh.open:
             raise errors.EnrollmentClosedError(
                 "TOTP enrollment is closed; the code was not sent",
-                hint="open it on the CA (certmesh enrollment open), or ask for an invite: "
+                hint="on the CA: certmesh enrollment open, or "
                 f"certmesh invite create {target.host}",
             )
         return self._request_and_install_certificate(ca, ticket)

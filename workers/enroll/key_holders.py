@@ -26,7 +26,7 @@ from broker.wire.node import NodeEndpoint
 from workers.shared.certificates import leaf_validation
 
 REJECTED_HINT = (
-    "this address may not belong to the CA; run `certmesh status` and `certmesh doctor` on the CA"
+    "this address may not belong to the CA; on the CA: certmesh status, then certmesh doctor"
 )
 
 

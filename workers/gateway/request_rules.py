@@ -29,7 +29,7 @@ def check_peer_certificate_not_expired(peer: AuthenticatedPeer, now: UnixSeconds
     if now > peer.not_after:
         raise errors.NotAMemberError(
             "the client certificate has expired",
-            hint="run `certmesh cert renew` on that host, or join again",
+            hint="on that host: certmesh cert renew, or join again",
         )
 
 

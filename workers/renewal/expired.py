@@ -42,7 +42,7 @@ from workers.shared.peers import threaded_calls
 from workers.shared.peers.session import PinnedSession, RedirectToPrimaryError, build_https_urls
 
 REJOIN_HINT = (
-    "on the CA: certmesh invite create {host} --rejoin; here: certmesh join --again INVITE"
+    "on the CA: certmesh invite create {host} --rejoin; on this host: certmesh join --again INVITE"
 )
 INCONCLUSIVE_CODES = frozenset(
     {

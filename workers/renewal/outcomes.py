@@ -351,7 +351,9 @@ def get_issuer_endpoint(item: work.RenewOwnCertificate) -> NodeEndpoint | None:
     if item.via_broker:
         return None
     if item.primary is None:
-        raise NotPrimaryError("the primary is not known", hint="see `certmesh peers` on this host")
+        raise NotPrimaryError(
+            "the primary is not known", hint="to see which hosts this one finds: certmesh peers"
+        )
     return item.primary
 
 

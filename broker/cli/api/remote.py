@@ -61,7 +61,7 @@ class TCPAPIClient(APIClient):
 
 
 def _read_token(file: Path) -> str:
-    hint = "create a token on that node: certmesh token create"
+    hint = "to create a token, on that node: certmesh token create"
     try:
         token = remove_whitespace(decode_text(user_input.read_bytes(file, TOKEN_BYTES_MAX)))
         token.encode("ascii")

@@ -214,7 +214,7 @@ def _describe_new_invite(created: InviteCreated, *, rejoin: bool) -> Iterator[st
             yield f"the host will take names below {', '.join(created.below)} without an approval"
         if rejoin:
             yield "the host that uses this invite replaces the existing host with that name"
-        yield "on the new host, run:  sudo certmesh join 'INVITE'"
+        yield "on the new host:  sudo certmesh join 'INVITE'"
         if rejoin:
             yield "if that host still has its old identity, add --again"
         return
@@ -227,7 +227,7 @@ def _describe_new_invite(created: InviteCreated, *, rejoin: bool) -> Iterator[st
         yield "each host waits for your approval:  certmesh approval list"
     else:
         yield "keep it secret: anyone who can read it can enroll a host"
-    yield "on each new host, run:  sudo certmesh join --wait 30m 'INVITE'"
+    yield "on each new host:  sudo certmesh join --wait 30m 'INVITE'"
 
 
 def _build_empty_invite_for_member(api: APIClient, params: CreateInviteBody) -> InviteCreated:

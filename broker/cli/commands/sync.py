@@ -88,8 +88,8 @@ def check_node_can_run_from_timer(ctx: CLIContext, every: Duration | None) -> No
         raise ConflictError(
             "this host holds the CA key, so it must keep running; only a plain member can run "
             "from a timer",
-            hint=f"{ctx.format_command('up')}; for a standby, certmesh standby remove HOST on the "
-            "primary makes it a plain member",
+            hint=f"{ctx.format_command('up')}; to make a standby a plain member, on the primary: "
+            "certmesh standby remove HOST",
         )
     if ctx.settings.users.uses_separate_accounts:
         raise SettingsError(

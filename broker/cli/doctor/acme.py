@@ -53,7 +53,7 @@ def _check_acme_port(holder: NodeEndpoint, port: int) -> Finding | None:
         return None
     if not is_mesh_port_reachable(holder):
         detail = f"{holder.host} is unreachable, so its ACME endpoint was not checked"
-        hint = f"on {holder.host}, run certmesh up; if it is already running, check the network"
+        hint = f"on {holder.host}: certmesh up; if it is already running, check the network"
         return Finding(NAME, "warn", detail, hint)
     detail = (
         f"the ACME endpoint on {holder.host} is unreachable at {endpoints[0]}: ACME clients cannot "

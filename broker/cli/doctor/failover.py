@@ -94,8 +94,7 @@ def evaluate_key_holder_reachability(
             f"{endpoint.host} is primary"
         )
         hint = (
-            f"on {endpoint.host}, run certmesh up; if it is already running, check firewalls and "
-            "routes"
+            f"on {endpoint.host}: certmesh up; if it is already running, check firewalls and routes"
         )
         yield Finding(STANDBY, "warn", detail, hint)
     if not unreachable:
@@ -122,7 +121,7 @@ def evaluate_standby_readiness(view: StatusView, nominate_command: str) -> Itera
         standby for standby in standby_text.list_standbys(view.standbys) if standby.missed_by
     ]:
         for standby in partitioned:
-            hint = f"on {standby.missed_by[0]}, run certmesh doctor"
+            hint = f"on {standby.missed_by[0]}: certmesh doctor"
             yield Finding(
                 STANDBY,
                 "warn",
@@ -162,7 +161,7 @@ def evaluate_peer_discovery(view: PeersView, *, mdns: bool) -> Iterator[Finding]
     unreachable = [probe for probe in view.sightings if probe.claim is None]
     for probe in unreachable:
         location = f" at {probe.address}" if probe.address else ""
-        hint = f"on {probe.host}, run certmesh status; also check for a firewall blocking its port"
+        hint = f"on {probe.host}: certmesh status; also check for a firewall blocking its port"
         detail = f"cannot reach {probe.host}{location}: {probe.error or 'no response'}"
         yield Finding(DISCOVERY, "warn", detail, hint)
     reports = [probe.claim for probe in view.sightings if probe.claim is not None]

@@ -24,7 +24,7 @@ def print_reach(ctx: CLIContext, reach: CheckReach) -> None:
         for host in hosts:
             ctx.screen.report(
                 code,
-                f"{host} {state}, so its proxy may still admit the certificate; run there: "
+                f"{host} {state}, so its proxy may still admit the certificate; on that host: "
                 "certmesh doctor",
                 host,
             )

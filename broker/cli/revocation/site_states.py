@@ -90,9 +90,9 @@ def warn(ctx: CLIContext, states: Mapping[str, State], consequence: str) -> None
 
 def _advise(site: str, state: State) -> str:
     if state != "unchecked":
-        return "run there: certmesh doctor"
+        return "on that host: certmesh doctor"
     return (
-        "start its proxy if that is stopped, or else run there: certmesh cert edit "
+        "start its proxy if that is stopped, or else, on that host: certmesh cert edit "
         f"{site.partition('@')[0]} --allow none (for a site that you configure, see "
         "certmesh trust check --managed)"
     )

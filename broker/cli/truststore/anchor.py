@@ -56,7 +56,7 @@ def get_trust_anchors(membership: Membership) -> tuple[TrustAnchor, ...]:
     if len(pins) != 1 or not hmac.compare_digest(next(iter(pins)), membership.pin):
         raise PinMismatchError(
             "the root certificate in membership.json does not match the pin; nothing was installed",
-            hint="compare the pin with `certmesh ca show` on the primary, then join again",
+            hint="compare the pin (on the primary: certmesh ca show), then join again",
         )
     pinned = TrustAnchor(membership.mesh_name, membership.pin, normalize_pem(membership.root_pem))
     others = (

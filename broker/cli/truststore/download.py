@@ -54,7 +54,8 @@ def download_trust_anchor(url: str, pin: str, timeout_ms: int) -> TrustAnchor:
         # Do not print the fingerprint that was found: pasting it would defeat the check.
         raise PinMismatchError(
             f"no certificate at {url} has the fingerprint {group_digits(pin)}; nothing was changed",
-            hint="compare the URL and the fingerprint with `certmesh trust page` on a host",
+            hint="check the URL and the fingerprint; to see both, on a host of the mesh: "
+            "certmesh trust page",
         )
     raise UnavailableError(
         f"{url} offers no root certificate", hint="use the URL that `certmesh trust page` prints"
@@ -67,8 +68,8 @@ def parse_pin(text: str) -> str:
     pin = digits.removeprefix("sha256").removeprefix("sha-256")
     if not re.fullmatch(r"[0-9a-f]{64}", pin):
         raise click.UsageError(
-            "--pin must be the root's SHA-256 fingerprint (64 hex digits), which "
-            "`certmesh trust page` prints on a host"
+            "--pin must be the root's SHA-256 fingerprint (64 hex digits); to see it, on a host "
+            "of the mesh: certmesh trust page"
         )
     return pin
 
@@ -95,7 +96,7 @@ def _download_certificates(address: SplitResult, path: str, deadline_ms: int) ->
         reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
         raise UnavailableError(
             f"cannot download from {address.geturl()}: {reason}",
-            hint="check the URL; on the node, `certmesh trust page --enable` starts the page",
+            hint="check the URL; to start the page, on that host: certmesh trust page --enable",
         ) from None
 
 
@@ -133,7 +134,7 @@ def _make_trust_anchor(der: bytes, pin: str) -> TrustAnchor:
     if not is_ca_certificate(der) or certificate.issuer != certificate.subject:
         raise FileRejectedError(
             "the certificate with that fingerprint is not a root certificate",
-            hint="use the fingerprint that `certmesh trust page` prints on a host",
+            hint="to see the right fingerprint, on a host of the mesh: certmesh trust page",
         )
     return TrustAnchor(_read_mesh_name(certificate), pin, ssl.DER_cert_to_PEM_cert(der))
 

@@ -1,13 +1,15 @@
 """Adapt the commands in a message to the shell of the person who reads it. No I/O.
 
 Messages are written with a plain `certmesh ...`, which is also what JSON and logs contain. They
-cross processes and releases as text, so `find_commands` has to recognize the commands again.
-Whatever changes a command in a message goes through it.
+cross processes and releases as text, so a command and its host have a fixed syntax, which only
+`find_commands` reads. The prose around a command can be reworded freely.
 """
 
 import re
 import textwrap
 from typing import NamedTuple
+
+from broker.wire import released_wording
 
 SYSTEM_HOME = "/var/lib/certmesh"
 """The node that root reaches without --home."""
@@ -23,19 +25,14 @@ COMMAND_NAMES = (
 
 # `re` compiles these on first use, so output without a command does not pay for them.
 _START = (
-    r"(?<![^\s`(])(?<!\ba )(?<!\bthe )(?<!-u )(?P<sudo>sudo (?:-u \S+ )?|doas )?"
+    r"(?<![^\s`(])(?<!-u )(?P<sudo>sudo (?:-u \S+ )?|doas )?"
     rf"certmesh (?=--home |--node |(?:{COMMAND_NAMES})(?![\w-]))"
 )
 _ROOT_TOOL = r"sudo (?P<tool>rm|ssh-keygen) "
 _ARGUMENTS = r"(?:(?![,;:.](?:\s|$))[^`()\n])*"
 _QUOTED = r"""(?<!\w)(?:"[^"\n]*"|'[^'\n]*')(?!\w)"""
 _REST = rf"(?P<arguments>{_ARGUMENTS})(?:, on (?P<host>(?:the |this )?[\w.-]*\w)(?=$|;|\)))?"
-_HOST_BEFORE = (
-    r"(?:^\s*|[:,.] +|  |\(|\b(?:run|then|or|this) )[Oo]n (?P<host>[^,:]+)[,:]"
-    r"|\bthere\b(?! is| are)|\bon (?:the CA|the primary|that|each)\b"
-)
-_HOST_AFTER = rf"{_ARGUMENTS}?[`,]?(?: \w+)? (?:on (?P<host>(?:this )?[\w.-]*\w)|there\b)"
-_NAMED_HOST = r"\b[Oo]n ([\w.-]+)(?:[:,]|$)"
+_LABEL = r"(?:^\s*|[:,.] +|  |\(|\b(?:run|then|or) )[Oo]n (?P<host>[^,:]+): +"
 _HERE = ("this host", "this node")
 
 
@@ -47,10 +44,10 @@ class Command(NamedTuple):
         sudo: What precedes the program, such as `sudo -u certmesh `.
         program: `certmesh`, or one of the tools that hints run as root.
         arguments: The rest of the phrase, which may end in prose or in another command.
-        host: Where to run it. "" is a host without a name, as in `there`. None if nothing is said.
+        host: Where to run it, or None if nothing is said. An older message may give only "".
+        label: The `on HOST: ` directly before it, or "".
         trailing_host: The HOST of a `, on HOST` that ends the clause, or "".
         clause: How many semicolons precede it.
-        named_hosts: The hosts that its clause introduces with `on`.
     """
 
     start: int
@@ -58,9 +55,9 @@ class Command(NamedTuple):
     program: str
     arguments: str
     host: str | None
+    label: str
     trailing_host: str
     clause: int
-    named_hosts: tuple[str, ...]
 
     @property
     def arguments_start(self) -> int:
@@ -96,14 +93,19 @@ def find_commands(text: str) -> list[Command]:
 
     A command is `certmesh` and then one of `COMMAND_NAMES`, `--home` or `--node`, perhaps after
     `sudo` or `doas`. It begins a word, and runs to the next punctuation, backtick or parenthesis.
-    `sudo rm` and `sudo ssh-keygen` count too. These are not commands: text in quotes, a path such
-    as `/usr/bin/certmesh sync`, and a noun after an article, as in `a certmesh backup`.
+    `sudo rm` and `sudo ssh-keygen` count too. Text in quotes is not a command, and neither is a
+    path such as `/usr/bin/certmesh sync`.
 
-    A command for another host says so in its clause: `certmesh doctor, on nas`, `on nas: certmesh
-    doctor`, or `there`. `on nas: ` at the start of the message applies to every clause.
+    A command for another host is written in one of two ways. HOST is a name, or a description such
+    as `the primary`.
 
-    These rules are frozen, because older nodes rely on them. Reword a message that they misread,
-    and give a health problem its command and host as fields (`wire.monitoring.problems.Action`).
+    - `COMMAND, on HOST` ends a clause, and applies to that command.
+    - `on HOST: COMMAND` follows punctuation, `run`, `then` or `or`. It applies until the next label
+      or semicolon. At the start of a message, `on NAME: ` also stands for no host or `this host`.
+
+    This syntax is frozen, because older nodes read it too. Their own messages may name the host in
+    prose, which `released_wording` reads. A health problem also has its command and host as fields
+    (`wire.monitoring.problems.Action`).
     """
     if "certmesh " not in text:
         return []
@@ -112,30 +114,37 @@ def find_commands(text: str) -> list[Command]:
         if not found["own"] and not found["tool"]:
             continue
         before = text[: found.start()]
+        if found["own"] and released_wording.ends_with_article(before):
+            continue
         after = text[found.end() :]
-        clause_before = before.rpartition("; ")[2]
-        places = [
-            re.match(r"on (?P<host>[\w.-]+): ", before),  # a whole message from another host
-            *re.finditer(_HOST_BEFORE, clause_before),
-            re.match(_HOST_AFTER, after),
-        ]
-        place = next(filter(None, reversed(places)), None)
         rest = re.match(_REST, after)
         assert rest is not None, "the pattern matches an empty string"
-        clause = clause_before + found[0] + after.partition("; ")[0]
+        host = rest["host"] or _find_host(before, after)
+        label = f"on {host}: "
         commands.append(
             Command(
                 start=found.start(),
                 sudo="sudo " if found["tool"] else found["sudo"] or "",
                 program=found["tool"] or "certmesh",
                 arguments=rest["arguments"],
-                host=None if place is None else place["host"] or "",
+                host=host,
+                label=label if before.endswith(label) else "",
                 trailing_host=rest["host"] or "",
                 clause=before.count("; "),
-                named_hosts=tuple(re.findall(_NAMED_HOST, clause)),
             )
         )
     return commands
+
+
+def _find_host(before: str, after: str) -> str | None:
+    """Return the host of the label that applies to a command, given the text on either side."""
+    clause = before.rpartition("; ")[2]
+    label = next(reversed(list(re.finditer(_LABEL, clause))), None)
+    host = released_wording.infer_command_host(clause[label.end() if label else 0 :], after)
+    if host is None and label:
+        host = label["host"]
+    sender = re.match(r"on (?P<host>[\w.-]+): ", before)  # a whole message from another host
+    return sender["host"] if sender and host in {None, *_HERE} else host
 
 
 def adapt(text: str, shell: Shell, *, name_own_host: bool = False) -> str:
@@ -153,7 +162,8 @@ def adapt(text: str, shell: Shell, *, name_own_host: bool = False) -> str:
         if name_own_host and command.clause != named_clause and _lacks_own_host(command, shell):
             named_clause = command.clause
             tick = "`" if before.endswith("`") else ""
-            before = f"{before.removesuffix(tick)}on {shell.host}: {tick}"
+            lead = text[position : command.start - len(command.label or tick)]
+            before = f"{lead}on {shell.host}: {tick}"
         parts += [before, _format_start(command, shell)]
         position = command.arguments_start
     return "".join(parts) + text[position:]
@@ -192,8 +202,7 @@ def _is_local(command: Command, shell: Shell) -> bool:
 
 
 def _lacks_own_host(command: Command, shell: Shell) -> bool:
-    is_ours = command.program == "certmesh" and _is_local(command, shell)
-    return is_ours and shell.host not in {"", *command.named_hosts}
+    return command.program == "certmesh" and bool(shell.host) and command.host in {None, *_HERE}
 
 
 def _format_start(command: Command, shell: Shell) -> str:

@@ -44,4 +44,4 @@ def format_rejoin_hint(
     else:
         invite = f"certmesh invite create {host} --rejoin"
         join = "join --again INVITE"
-    return f"on the primary, run {invite}, then on this host: {command(join)}"
+    return f"on the primary: {invite}; then on this host: {command(join)}"

@@ -43,8 +43,8 @@ def verify(ledger: Ledger, vault: StoredCA, slot_id: str, params: RestoreParams)
         return "unknown"  # a rollover without the old root key leaves no proof
     raise BackupRejectedError(
         "this backup may be forged: its CA does not have the expected fingerprint",
-        hint="use a different backup; if you replaced the CA after making the kit, add --pin "
-        "with the sha256 that `certmesh ca show` prints on a host that you trust",
+        hint="use a different backup; if you replaced the CA after making the kit, add --pin with "
+        "the root's sha256. On a host that you trust: certmesh ca show",
     )
 
 

@@ -71,5 +71,5 @@ def run_cross_sign_root_command(_settings: Settings, paths: Paths) -> int:
 def require_ca_key_directory(paths: Paths) -> StoredCA:
     vault = load_ca_key_directory(paths.authority)
     if vault is None:
-        raise NoMeshError("this machine has no CA", hint="on a CA host, run: certmesh ca show")
+        raise NoMeshError("this machine has no CA", hint="on a CA host: certmesh ca show")
     return vault

@@ -156,7 +156,7 @@ class FailoverDrill:
         if not standbys:
             raise NoMeshError(
                 "the mesh has no standby",
-                hint="on the primary, run: certmesh standby nominate HOST",
+                hint="on the primary: certmesh standby nominate HOST",
             )
         return CheckResult("ok", f"standby {', '.join(standbys)}")
 

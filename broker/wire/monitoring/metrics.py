@@ -169,7 +169,7 @@ class Metric(Enum):
         "Expiry of the deployed certificate, for those on this host and the failing ones.",
         ("host", "kind", "name"),
     )
-    PROBLEMS = "gauge", "Problems that `certmesh status` reports on this host.", ("severity",)
+    PROBLEMS = "gauge", "This host's problems, as `certmesh status` reports them.", ("severity",)
     PROBLEM_SINCE_TIMESTAMP_SECONDS = (
         "gauge",
         "Start of each listed problem. `origin` is set if another key holder has it.",

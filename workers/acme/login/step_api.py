@@ -206,7 +206,8 @@ async def _build_ssh_config(request: HTTPRequest, view: wire.LoginView) -> objec
 def _require_user(kind: str) -> None:
     if kind not in {"", "user"}:
         raise ForbiddenError(
-            "sign-in is only for people", hint="for a host, run there: sudo certmesh ssh enable"
+            "sign-in is only for people",
+            hint="for a host's certificate, on that host: sudo certmesh ssh enable",
         )
 
 

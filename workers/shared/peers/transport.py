@@ -37,7 +37,7 @@ NOT_MODIFIED = 304
 CERTIFICATE_REJECTED = (
     "the CA did not accept this host's certificate: expired, revoked or from another mesh"
 )
-CERTIFICATE_REJECTED_HINT = "run `certmesh doctor` on this host"
+CERTIFICATE_REJECTED_HINT = "to check this host: certmesh doctor"
 IDENTITY_MISMATCH = "answered, but not as the host it should be"
 HUNG_UP = "closed the connection without responding"
 _VALIDITY_ERRORS = (
@@ -258,7 +258,7 @@ def build_unreachable_error(attempts: Sequence[errors.FailedAttempt]) -> errors.
     error = errors.PeerUnreachableError(
         "; ".join(attempt.text for attempt in attempts) or "no address is known",
         reason=next((reason for reason in _DECISIVE_REASONS if reason in reasons), ""),
-        hint="run `certmesh status` on the other host, and check that its port is reachable",
+        hint="on the other host: certmesh status; also check that its port is reachable",
     )
     error.attempts = tuple(attempts)
     return error

@@ -314,7 +314,7 @@ def _warn_of_unknown_origin(ctx: CLIContext, info: RestoreResult) -> None:
         ctx.screen.warn(
             ProblemCode.BACKUP_ORIGIN_UNKNOWN,
             "the kit alone cannot prove that this backup is of your CA; to rule out a forgery, "
-            "add --pin with the sha256 that `certmesh ca show` prints on a host that you trust",
+            "add --pin with the root's sha256. On a host that you trust: certmesh ca show",
         )
 
 

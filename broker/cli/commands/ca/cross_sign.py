@@ -132,7 +132,7 @@ def install(
         return
     until = format_date(view.outside_until) if view.outside_until is not None else "-"
     ctx.screen.line(f'devices that trust "{view.outside_root}" trust this mesh until {until}')
-    renew_command = ctx.format_command("cert renew")
     ctx.screen.print_note(
-        f"services use it after their next renewal; to renew now, run on each host: {renew_command}"
+        "services use it after their next renewal; to renew now, run on each host: "
+        "certmesh cert renew"
     )

@@ -125,7 +125,9 @@ def write_certificate_output_files(paths: Sequence[Path], files: Sequence[Output
 
 def print_step_after_grant(ctx: CLIContext, service: str, host: str) -> None:
     """Never print a bare `cert add`, which would replace the options of an existing service."""
-    ctx.screen.print_note(f"if {host} has this service, run there: certmesh cert renew {service}")
+    ctx.screen.print_note(
+        f"if {host} has this service, on that host: certmesh cert renew {service}"
+    )
     ctx.screen.print_note(
         f"otherwise, use `cert add {service}` there, with --backend, with --for, or with --to and "
         "--reload"

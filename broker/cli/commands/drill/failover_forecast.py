@@ -23,7 +23,7 @@ HINTS_BY_STATE: Mapping[str, str] = MappingProxyType(
         "locked": "certmesh ca unlock, on {host}",
         "lagging": "certmesh standby sync, on {host}",
         "away": "certmesh up, on {host}",
-        "nominated": "certmesh up, on {host}: it fetches the CA key automatically",
+        "nominated": "certmesh up, on {host}; it fetches the CA key automatically",
     }
 )
 EXPIRY_CODES = frozenset(

@@ -57,7 +57,7 @@ What it is
 
 How to use it
     1. Install certmesh on the new machine. Copy a backup file (*.cmbackup) there.
-       To find one, run `certmesh backup list` on the hosts that are left.
+       To find one, on each host that is left: certmesh backup list
     2. certmesh backup verify FILE --kit-file -        checks the backup without restoring it
     3. certmesh backup restore FILE --kit-file -       enter the secret, or replace - with a file
     4. certmesh up                                     the CA polls the hosts, then resumes

@@ -362,7 +362,7 @@ def _require_pin_matches_invite(pin: str, ticket: InviteTicket) -> None:
     if pin and normalize_ca_fingerprint(pin) != ticket.pin:
         raise errors.PinMismatchError(
             "--pin does not match the CA fingerprint in the invite; nothing was sent",
-            hint="check the fingerprint on the CA: certmesh ca show",
+            hint="to check the fingerprint, on the CA: certmesh ca show",
         )
 
 
@@ -447,9 +447,8 @@ def _confirm_fingerprint(ctx: CLIContext, home: NodeHome, params: Mapping[str, A
             ).to_exception()
         if message.get("kind") == "fingerprint":
             ctx.screen.print_note(f"CA  sha256 {group_digits(str(message['pin']))}")
-            if prompt.ask_yes_no(
-                ctx, "Does this match the output of `certmesh ca show` on the CA?"
-            ):
+            ctx.screen.print_note("to compare, on the CA: certmesh ca show")
+            if prompt.ask_yes_no(ctx, "Do the fingerprints match?"):
                 return str(message["pin"])
             raise errors.PinMismatchError("the CA fingerprint was not confirmed; nothing was sent")
     raise subprocesses.build_helper_crash_error(ENROLL_MODULE, 0, home.paths)

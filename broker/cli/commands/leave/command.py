@@ -161,7 +161,7 @@ def _format_how_ca_node_can_leave(ctx: CLIContext, host: str, node: NodeView | N
     if others:
         return (
             "switch over to a standby first: "
-            f"{ctx.format_command(f'standby step-down --to {others[0]}')}, then on the new "
+            f"{ctx.format_command(f'standby step-down --to {others[0]}')}; then on the new "
             "primary: "
             f"certmesh standby remove {host}; then run this command again"
         )
@@ -188,7 +188,7 @@ def _notify_ca_of_leave(ctx: CLIContext, membership: Membership, *, force: bool)
         ctx.screen.warn(
             ProblemCode.NODE_LEAVE_UNREPORTED,
             f"the CA was not notified ({error.detail}) and still lists {membership.host}; on the "
-            f"primary, run: certmesh host revoke {membership.host}",
+            f"primary: certmesh host revoke {membership.host}",
         )
         return False
     return True

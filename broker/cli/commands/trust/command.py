@@ -248,7 +248,8 @@ def _load_trust_anchors(ctx: CLIContext, url: str, pin: str) -> tuple[TrustAncho
     """Return the root at `url` that matches `pin`, or without them this node's roots."""
     if bool(url) != bool(pin):
         raise click.UsageError(
-            "--url and --pin must be used together; `certmesh trust page` on a host prints both"
+            "--url and --pin must be used together; to see both, on a host of the mesh: "
+            "certmesh trust page"
         )
     if url:
         from broker.cli.truststore.download import download_trust_anchor  # noqa: PLC0415 (slow import)
@@ -257,8 +258,8 @@ def _load_trust_anchors(ctx: CLIContext, url: str, pin: str) -> tuple[TrustAncho
     if not ctx.settings_file.exists():
         raise NoMeshError(
             f"there is no certmesh node in {ctx.home}",
-            hint="pass the correct --home, or add --url URL --pin HEX; `certmesh trust page` on a "
-            "host prints both",
+            hint="pass the correct --home, or add --url URL --pin HEX; to see both, on a host of "
+            "the mesh: certmesh trust page",
         )
     return load_node_trust_anchors(ctx)
 

@@ -78,7 +78,7 @@ def format_timer_member_advice(
     """Return advice if the CA rollover waits for a member that runs only periodically, or ""."""
     members = filter(None, map(authority.ledger.member_by_host, readiness.online_not_ready))
     if any(member.member_id in authority.node.presence.timer_ids for member in members):
-        return "wait for the next run of each timer member, or run certmesh sync on it"
+        return "wait for the next run of each timer member, or run on each of them: certmesh sync"
     return ""
 
 

@@ -38,7 +38,7 @@ def format_host_advice(
     )
     hosts = ", ".join(islice(waiting, HOSTS_LISTED_MAX))
     return (
-        hosts and f"on each host with SSH enabled, starting with {hosts}: sudo certmesh ssh enable"
+        hosts and f"starting with {hosts}, on each host with SSH enabled: sudo certmesh ssh enable"
     )
 
 

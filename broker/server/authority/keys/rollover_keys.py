@@ -138,8 +138,8 @@ def require_next_ca_wrapping_key(authority: AuthorityState, pin: str) -> bytes:
         raise ConflictError(
             f"{authority.node.host} does not have the next CA key: it became primary before "
             "fetching it",
-            hint="on the host that started the rollover, run: certmesh standby promote; "
-            "or run: certmesh ca rollover abort, then start a new rollover",
+            hint="on the host that started the rollover: certmesh standby promote; or run: "
+            "certmesh ca rollover abort, then start a new rollover",
         )
     return key
 
@@ -162,7 +162,7 @@ def export_for_standby(
     if lacks_retiring_key(authority):
         raise ConflictError(
             f"{authority.node.host} does not have the retiring CA's key either",
-            hint="on a standby from before the rollover, run: certmesh standby promote",
+            hint="on a standby from before the rollover: certmesh standby promote",
         )
     key = require_next_ca_wrapping_key(authority, pin)
     assert vault is not None

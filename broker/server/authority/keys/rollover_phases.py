@@ -28,8 +28,8 @@ HOSTS_IN_STATUS_MAX = 200
 _format_hosts = partial(abbreviate_list, limit=10)
 """Maximum number of hosts named in an error message; the status lists all of them."""
 OFFLINE_SSH_HOSTS_ADVICE = (
-    "start each offline SSH host and run there: sudo certmesh ssh enable; if you can log in to "
-    "them without a certificate: certmesh ca rollover finish --force"
+    "start the offline SSH hosts, then on each of them: sudo certmesh ssh enable; if you can log "
+    "in to them without a certificate: certmesh ca rollover finish --force"
 )
 NEXT_KEY = "the next key"
 

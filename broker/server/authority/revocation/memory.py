@@ -146,7 +146,8 @@ def require_crl_keeps_revocations(
     raise BundleRejectedError(
         f"the CRL from {source} omits {len(missing)} revoked and unexpired certificate(s), such as "
         f"{next(iter(missing))}; this host keeps its CRL and reports them to the primary",
-        hint="if this persists, upgrade the primary, or run there: certmesh cert revoke SERIAL",
+        hint="if this persists, upgrade the primary, or run on the primary: "
+        "certmesh cert revoke SERIAL",
     )
 
 

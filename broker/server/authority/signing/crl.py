@@ -359,8 +359,7 @@ def _is_newer_crl(stored: StoredCRL, fetched: VerifiedCRL, source: str) -> bool:
     if fetched.number == stored.number and fetched.der != stored.crl:
         raise BundleRejectedError(
             f"{source} sent CRL number {fetched.number}, but it differs from the stored copy",
-            hint="two primaries may have signed in the same term; on each CA host, run: "
-            "certmesh status",
+            hint="two primaries may have signed in the same term; on each CA host: certmesh status",
         )
     return fetched.number > stored.number
 

@@ -53,7 +53,7 @@ def issue_revoked_test_certificates(
     issue.check_csr_names_allowed_for_subject(mesh, csr, subject)
     crls = crl.get_or_sign_crls(authority, batch, caller.now)
     if crls is None or not crls.crl:
-        raise NotFoundError("this CA does not serve a CRL", hint="on the CA, run: certmesh status")
+        raise NotFoundError("this CA does not serve a CRL", hint="on the CA: certmesh status")
     pin = compute_sha256_fingerprint(issuer.root_der)
     first = crl.strip_reissue(crls.number)
     if not is_serial_listed_in_crl(crls.crl, crl.derive_serial_of_crl_test_cert(pin, first)):

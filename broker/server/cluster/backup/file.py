@@ -189,7 +189,7 @@ def read_signed_trailer(path: Path) -> tuple[backup_format.SignedHeader, int]:
     except OSError as error:
         raise StorageError(f"cannot read {path}: {error.strerror}") from None
     if magic != backup_format.MAGIC:
-        raise BackupRejectedError(f"{path.name} is not a certmesh backup")
+        raise BackupRejectedError(f"{path.name} is not a backup made by certmesh")
     signed, length = backup_format.parse_trailer(tail)
     return signed, size - len(backup_format.MAGIC) - length
 

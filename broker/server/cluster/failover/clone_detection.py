@@ -88,7 +88,7 @@ def is_known_to_operator(failover: FailoverState, host: str, now_ms: Millis) -> 
 def _advise_finding_copy(failover: FailoverState, host: str) -> str:
     if host == failover.node.host:  # the two are not in contact, so neither is held
         return "find out which of the two machines is the copy, and switch that one off"
-    return f"run certmesh status on {host}, which says which machine to switch off and when"
+    return f"to see which machine to switch off and when, on {host}: certmesh status"
 
 
 def _list_twin_addresses(failover: FailoverState, now_ms: Millis) -> list[str]:
@@ -108,8 +108,8 @@ def _describe_twins(failover: FailoverState, now_ms: Millis) -> Problem:
     if twins.get_hold(failover) is None:
         text += ". This one goes on"
         advice = (
-            f"switch off {others} when its own status says so, or to use it instead, run there: "
-            f"{promote}. If the copy is not yours, the CA key is compromised: "
+            f"switch off {others} when its own status says so, or to use it instead, on that "
+            f"machine: {promote}; if the copy is not yours, the CA key is compromised: "
             "certmesh ca rollover start"
         )
         return build_problem(ProblemCode.STANDBY_CLONED, text, Action(advice=advice), host)

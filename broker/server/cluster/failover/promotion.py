@@ -144,9 +144,8 @@ def _overrule_fence(
     if not request.force:
         raise WithheldError(
             f"{node.host} cannot take over: {reason}",
-            hint=f"only if {node.fenced_by} was stolen, or the CA survives nowhere else, "
-            "because you must then repeat the revocations made there: "
-            "certmesh standby promote --force",
+            hint=f"only if {node.fenced_by} was stolen, or the CA survives nowhere else, because "
+            "you must then repeat the revocations that it made: certmesh standby promote --force",
         )
     if request.dry_run:
         return PromotionAnswer("would", node.term, f"{reason}, which is ignored")

@@ -81,7 +81,7 @@ def _require_not_barred(
 def _build_running_error(node: NodeState, host: str, evidence: str) -> WithheldError:
     hint = "if that machine was restored by mistake, switch it off, and repeat this command"
     if host != node.host:
-        hint = f"use {host}; if it is not the primary, run there: certmesh standby promote"
+        hint = f"use {host}; if it is not the primary, on that host: certmesh standby promote"
     return WithheldError(f"the mesh still has a CA: {evidence}", hint=hint)
 
 

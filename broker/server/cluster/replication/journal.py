@@ -339,7 +339,7 @@ def _set_aside_divergent_entries(
     if election.highest_term <= own_term:
         raise errors.ForkedError(
             f"the journals differ at row {after.sequence + 1} within term {own_term}",
-            hint="two hosts wrote in the same term; run this on both: certmesh audit verify",
+            hint="two hosts wrote in the same term; on both: certmesh audit verify",
         )
     orphaned = batch.truncate_journal_and_set_aside_entries(after)
     log(EventName.ROSTER_FORKED, after=after.sequence, orphaned=orphaned, term=own_term)

@@ -93,7 +93,7 @@ def nominate_standby(
     if member.member_id in replication.node.presence.timer_ids:
         raise ConflictError(
             f"{member.host} runs from a timer, but a standby must run all the time",
-            hint=f"run certmesh up on {member.host}, then try again",
+            hint=f"on {member.host}: certmesh up; then try again",
         )
     reject_possibly_impersonated_member(replication.authority, member, caller.now)
     standby_levels.require_member_supports_journal_format(replication.node, member)
@@ -417,7 +417,7 @@ def _make_unreachable_standby_hint(replication: ReplicationState, host: str) -> 
         f"on {host}, open the ports: nft insert rule inet filter input tcp dport '{{ {ports} }}' "
         f"accept (ufw allow {ports.replace(' ', '')}/tcp, or firewall-cmd "
         f"--add-port={{{ports.replace(' ', '')}}}/tcp); if they are already open, check the "
-        "address there: certmesh doctor"
+        "address, on that host: certmesh doctor"
     )
 
 

@@ -38,9 +38,9 @@ def read_membership(paths: Paths) -> Membership | None:
     except MalformedMessageError as error:
         raise LedgerDamagedError(
             f"{paths.membership} is damaged: {error.detail}",
-            hint="on a key holder: certmesh backup restore FILE; on a member, move the "
-            "file away, create an invite on the primary: certmesh invite create "
-            "HOST --rejoin, then here: certmesh join INVITE",
+            hint="on a key holder: certmesh backup restore FILE; on a member, move the file away, "
+            "then on the primary: certmesh invite create HOST --rejoin; then on this host: "
+            "certmesh join INVITE",
         ) from None
 
 

@@ -17,7 +17,7 @@ from broker.wire.hosts.roster import AuthenticatedPeer
 from broker.wire.monitoring.problems import Action, Problem, ProblemCode, build_problem
 
 SEPARATE_CLONE_HINT = (
-    "certmesh invite create {host}-2, on the primary, then on the copy: "
+    "certmesh invite create {host}-2, on the primary; then on the copy: "
     "certmesh join --again --node-name {host}-2 INVITE"
 )
 """Commands that turn a clone into a separate member."""

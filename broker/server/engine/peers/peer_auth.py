@@ -355,7 +355,7 @@ def _reject_as_revoked(node: NodeState, peer: AuthenticatedPeer) -> NoReturn:
     if node.get_mesh_row() is not None:  # the roster also knows whether the name has a new owner
         _reject_revoked_member(node, node.ledger.member(peer.member_id))
         _reject_lost_namesake(node, peer)
-    raise errors.RevokedError(f"{peer.host} was revoked", hint="run certmesh host list on the CA")
+    raise errors.RevokedError(f"{peer.host} was revoked", hint="on the CA: certmesh host list")
 
 
 def _reject_lost_namesake(node: NodeState, peer: AuthenticatedPeer) -> None:

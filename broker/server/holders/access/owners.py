@@ -80,7 +80,7 @@ def _require_may_change(found: owners.Credential, request: wire.SetOwner) -> Non
     if request.by_token_or_session and (found.kind not in kinds or found.people):
         raise errors.ForbiddenError(
             f"this caller can only give an owner to a {' or '.join(kinds)} that has none",
-            hint="on a CA host, run: certmesh access set-owner NAME PERSON",
+            hint="on a CA host: certmesh access set-owner NAME PERSON",
         )
 
 

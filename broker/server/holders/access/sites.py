@@ -224,8 +224,8 @@ def _choose_one(
         if service is not None and name in {service.name, guest.service}:
             raise errors.ConflictError(
                 f"{service.name} has no list of people",
-                hint=f"on {service.host.host}, run certmesh cert edit {guest.service} --allow "
-                "PERSON; for a site that you configure, see certmesh trust check --managed",
+                hint=f"on {service.host.host}: certmesh cert edit {guest.service} --allow PERSON; "
+                "for a site that you configure, see certmesh trust check --managed",
             )
     import difflib  # noqa: PLC0415 (costs memory on every node, and only a typo needs it)
 

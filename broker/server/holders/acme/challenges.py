@@ -75,7 +75,7 @@ def start_challenge_validation(
     if not acme.settings.listen.acme:
         detail = (
             f"the primary {acme.node.host} cannot validate challenges because ACME is disabled "
-            "there; run certmesh acme enable on that host"
+            "there; on that host: certmesh acme enable"
         )
         fact = NameValidationFailed(order.order_id, name, request.challenge, "connection", detail)
         batch.append(fact, ACTOR)

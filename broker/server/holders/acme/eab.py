@@ -32,7 +32,7 @@ def verify_account_binding(acme: ACMEState, binding: ExternalAccountBinding) -> 
     ):
         raise BadCredentialError(
             "the EAB key ID and HMAC key do not match, or were not issued by this CA",
-            hint="on the CA, show both again with: certmesh device invite LABEL",
+            hint="to show both again, on the CA: certmesh device invite LABEL",
         )
     if not guest.is_active:
         raise BadCredentialError(

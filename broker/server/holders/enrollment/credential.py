@@ -62,7 +62,7 @@ class JoinCredential(msgspec.Struct, frozen=True):
         if self.invite is not None:
             raise errors.InviteUsedError(
                 "this invite has already been used",
-                hint=f"create a new one: certmesh invite create {self.host}",
+                hint=f"to create a new one, on the CA: certmesh invite create {self.host}",
             )
         raise errors.BadCredentialError(
             "this code has already been used", hint="wait up to 30 s for the next code"
@@ -120,19 +120,19 @@ def _verify_invite(
     if invite is None or invite.host != request.host:
         raise errors.BadCredentialError(
             "this invite is not valid for this mesh or this host",
-            hint=f"create one on the CA: certmesh invite create {request.host}",
+            hint=f"to create one, on the CA: certmesh invite create {request.host}",
         )
     if invite.state == "revoked":
         raise errors.InviteUsedError("this invite was revoked", hint="ask for a new invite")
     if invite.state == "open" and invite.expires_at <= now:
         raise errors.InviteExpiredError(
             "this invite has expired",
-            hint=f"create a new one: certmesh invite create {invite.host}",
+            hint=f"to create a new one, on the CA: certmesh invite create {invite.host}",
         )
     if invite.state == "open" and _is_invite_voided_by_failover(enrollment, invite):
         raise errors.InviteExpiredError(
             "this invite was created before a failover and is no longer valid",
-            hint=f"create a new one: certmesh invite create {invite.host}",
+            hint=f"to create a new one, on the CA: certmesh invite create {invite.host}",
         )
     return JoinCredential(request.host, "invite", invite.state == "used", invite=invite)
 

@@ -95,7 +95,7 @@ def reject_replacing_key_holder(member: MemberRow) -> None:
     if member.role == "primary":
         raise AlreadyEnrolledError(
             f"{member.host} is the primary of this mesh",
-            hint="first run this on a standby: certmesh standby promote",
+            hint="first, on a standby: certmesh standby promote",
         )
     if member.role != "member" or member.nominated:
         raise AlreadyEnrolledError(

@@ -111,13 +111,14 @@ def require_admits(invite: ReusableInviteRow, request: JoinMeshRequest, now: Uni
     if invite.networks and not filter_addresses_in_networks([request.source], invite.networks):
         raise errors.ForbiddenError(
             f"this invite is not valid from the address {request.source}",
-            hint="join from one of the networks that certmesh invite list shows on the primary",
+            hint="join from one of the invite's networks; to see them, on the primary: "
+            "certmesh invite list",
         )
     if not is_for_host(invite.pattern, request.host) or request.host in RESERVED_HOSTS:
         raise errors.NameNotAllowedError(
             f"this invite for {invite.pattern} cannot enroll a host named {request.host}",
-            hint="choose another name with --node-name, or create an invite for this host: "
-            f"certmesh invite create {request.host}",
+            hint="choose another name with --node-name, or get an invite for this host. On the "
+            f"CA: certmesh invite create {request.host}",
         )
 
 
@@ -131,8 +132,9 @@ def require_use_left(ledger: Ledger, invite: ReusableInviteRow, now: UnixSeconds
 
 def _format_renewal_hint(invite: ReusableInviteRow) -> str:
     return (
-        f"on the primary, create a new one: certmesh invite create '{invite.pattern}' --uses "
-        f"{invite.uses}; add --lifetime, and the options that certmesh invite list shows"
+        "to create a new one, on the primary: "
+        f"certmesh invite create '{invite.pattern}' --uses {invite.uses}; add --lifetime and the "
+        "old invite's options (on the primary: certmesh invite list)"
     )
 
 

@@ -131,7 +131,7 @@ def _reject_bundle_from_retired_ca(body: wire.TrustBundleContents, anchors: Trus
     if other is not None and not is_newer_certificate(other, anchors.pinned):
         raise BundleRejectedError(
             "the bundle is signed by a CA that this host has already replaced",
-            hint="the primary missed the CA switch; check there: certmesh ca rollover status",
+            hint="the primary missed the CA switch; on the primary: certmesh ca rollover status",
         )
 
 
@@ -201,8 +201,7 @@ def _check_offered_bundle_is_newer(
     ):
         raise BundleRejectedError(
             f"{source} offered bundle {new} with different content than the installed one",
-            hint="two primaries may have signed in the same term; on each CA host run "
-            "certmesh status",
+            hint="two primaries may have signed in the same term; on each CA host: certmesh status",
         )
     return new > old
 

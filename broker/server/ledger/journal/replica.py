@@ -275,8 +275,8 @@ class JournalReplicationStore(LocalState, JournalQueries):
             raise LedgerDamagedError(
                 f"{self._backend.display_location}: {conflict_message}: {error}; nothing was "
                 "changed",
-                hint="compare the output of `certmesh audit verify` on this node and on "
-                "the primary",
+                hint="compare this node's journal with the primary's, on both: "
+                "certmesh audit verify",
             ) from error
         except BaseException:
             self._fail_transaction()

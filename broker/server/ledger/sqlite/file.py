@@ -194,7 +194,7 @@ def _check_file_format(path: Path, connection: sqlite3.Connection) -> None:
     (application_id,) = connection.execute("PRAGMA application_id").fetchone()
     version = schema.read_schema_version(connection)
     if application_id != schema.APPLICATION_ID or version == 0:
-        raise LedgerDamagedError(f"{path} is not a certmesh ledger", hint=LOST_NODE_HINT)
+        raise LedgerDamagedError(f"{path} is not a ledger made by certmesh", hint=LOST_NODE_HINT)
     if version > len(schema.MIGRATIONS):
         raise LedgerDamagedError(
             f"{path} was written by a newer release (ledger version {version}; this release "

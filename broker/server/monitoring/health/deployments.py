@@ -281,7 +281,7 @@ def _apply_objections(
     grant = f"certmesh cert grant {label}@{host} --name NAME"
     if (report := node.deployments.find_report(member_id, entry.name)) and report.is_client:
         grant += " --use client"
-    hint = f"{grant}, with the names that certmesh cert list shows on {host}"
+    hint = f"{grant}; to see its names: certmesh cert list, on {host}"
     problem = f"{subject} cannot be renewed, because {NOT_GRANTED}"
     detail = f"{NOT_GRANTED}; run {hint}"
     return replace(
@@ -504,7 +504,7 @@ def _suggest_source_remedy(host: str, report: deployments.DeploymentReport, rene
 
 def _suggest_crl_remedy(host: str, report: deployments.DeploymentReport, edit: str) -> str:
     if not report.probes:
-        return f"on {host}, run {edit} --probe PORT, or {edit} --reset-crl-test PORT"
+        return f"on {host}: {edit} --probe PORT, or {edit} --reset-crl-test PORT"
     return (
         f"look in the server's log on {host}, make it verify clients with ca.pem and "
         f"{report.place}/crl.pem, and reload it; if revocations do not reload it, run "

@@ -209,7 +209,8 @@ def parse_trailer(end: bytes) -> tuple[SignedHeader, int]:
     size = int.from_bytes(end[-tail : -len(MAGIC)])
     if not end.endswith(MAGIC) or len(end) < tail or not 0 < size <= len(end) - tail:
         raise BackupRejectedError(
-            "this file is not a certmesh backup, or it is truncated", hint="use a different file"
+            "this file is not a backup made by certmesh, or it is truncated",
+            hint="use a different file",
         )
     try:
         signed = decode_untagged_struct(end[-tail - size : -tail], SignedHeader)

@@ -180,6 +180,6 @@ def _suggest_fix_for_expired_member(
     if until is not None and (command := expired_grace.suggest_command(policy, now - until)):
         return f"{command}, then start the host; or run: certmesh host revoke {host}"
     return (
-        f"certmesh invite create {host} --rejoin, then on that host run: certmesh join; or run: "
+        f"certmesh invite create {host} --rejoin; then on that host: certmesh join; or run: "
         f"certmesh host revoke {host}"
     )

@@ -289,7 +289,7 @@ def test_unreachable_ca_key_holder_is_reported_on_both_member_and_primary() -> N
     (found,) = failover.evaluate_standby_readiness(
         status(standbys=(sample_primary_entry(), ready)), "nominate"
     )
-    assert (found.state, found.hint) == ("warn", "on pi, run certmesh doctor")
+    assert (found.state, found.hint) == ("warn", "on pi: certmesh doctor")
     assert "pi cannot reach nas" in found.detail
 
 

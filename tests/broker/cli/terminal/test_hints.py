@@ -12,8 +12,11 @@ from click.testing import CliRunner
 from broker.cli.root_command import COMMANDS, root
 from broker.cli.terminal import shell
 from broker.common.display import hints
+from broker.common.display.rejoin_hint import format_rejoin_hint
 from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.paths import Paths
+from broker.server.holders.renewal_scheduling.local_retry import REJOIN_HINT
+from broker.wire import released_wording
 from tests.support import suggested_commands
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.mesh.in_process_broker import InProcessBroker
@@ -45,6 +48,7 @@ def test_every_command_is_recognized() -> None:
         ("run certmesh leave on that host", "run sudo certmesh leave on that host"),
         ("create one on the CA: certmesh invite", "create one on the CA: sudo certmesh invite"),
         ("on nas: down; see certmesh ps", "on nas: down; see sudo certmesh ps"),
+        ("on nas: a; on this host: certmesh ps", "on nas: a; on this host: sudo certmesh ps"),
         ("nothing on :80: certmesh ps", "nothing on :80: sudo certmesh --home /ca ps"),
         ("this is not a certmesh backup", ""),
         ("upgrade certmesh on nas", ""),
@@ -60,8 +64,6 @@ def test_adapt(text: str, expected: str) -> None:
 
 NOT_FOR_THE_READERS_SHELL = {
     "Description=certmesh sync",
-    "is not a certmesh backup",
-    "is not a certmesh ledger",
     "Check it with: certmesh acme show.",  # a script for a device prints it
     "run 'certmesh up'",  # the package's scripts print these two
     "run 'certmesh ca unlock'",
@@ -88,6 +90,24 @@ def test_every_command_in_the_source_is_found_and_no_prose_is() -> None:
     assert seen == NOT_FOR_THE_READERS_SHELL
 
 
+@pytest.mark.long
+def test_no_command_in_the_source_depends_on_the_prose_around_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    lines = list(suggested_commands.find_lines_that_mention_certmesh())
+    with_prose = [hints.find_commands(line) for _, line in lines]
+    assert sum(one.host is not None for found in with_prose for one in found) > 100
+
+    monkeypatch.setattr(released_wording, "infer_command_host", lambda _before, _after: None)
+    monkeypatch.setattr(released_wording, "ends_with_article", lambda _before: False)
+    dependent = [
+        f"{location} | {line}"
+        for (location, line), found in zip(lines, with_prose, strict=True)
+        if hints.find_commands(line) != found
+    ]
+    assert not dependent, "\n".join(["write `on HOST: COMMAND` or `COMMAND, on HOST`", *dependent])
+
+
 def test_command_has_its_arguments_and_its_host() -> None:
     text = "run `certmesh ps`; on nas: sudo rm /a; certmesh up, on pi; certmesh doctor there"
     assert [(one.program, one.arguments, one.host) for one in hints.find_commands(text)] == [
@@ -96,6 +116,23 @@ def test_command_has_its_arguments_and_its_host() -> None:
         ("certmesh", "up", "pi"),
         ("certmesh", "doctor there", ""),
     ]
+
+
+@pytest.mark.parametrize(
+    "hint", [format_rejoin_hint("atlas", "ab12", "", ""), REJOIN_HINT.format(host="atlas")]
+)
+def test_advice_to_rejoin_gives_the_home_only_to_the_local_command(hint: str) -> None:
+    adapted = hints.adapt(hint, SHELL)
+    assert "sudo certmesh invite create atlas --rejoin" in adapted
+    assert "sudo certmesh --home /ca join --again" in adapted
+
+
+@pytest.mark.parametrize(
+    "hint", ["certmesh ps", "on this host: certmesh ps", "on atlas: certmesh ps"]
+)
+def test_alert_names_its_own_host_once(hint: str) -> None:
+    adapted = hints.adapt(hint, SHELL, name_own_host=True)
+    assert adapted == "on atlas: sudo certmesh --home /ca ps"
 
 
 def test_only_the_given_command_is_replaced() -> None:

@@ -91,7 +91,7 @@ def test_database_of_another_program_is_rejected(home: Path) -> None:
     connection.execute("CREATE TABLE cookies (jar TEXT)")
     connection.execute("PRAGMA user_version = 1")
     connection.close()
-    with pytest.raises(LedgerDamagedError, match="not a certmesh ledger"):
+    with pytest.raises(LedgerDamagedError, match="not a ledger"):
         open_test_ledger(home)
 
 

@@ -67,7 +67,7 @@ def _print_unannounced(ctx: CLIContext, holders: Mapping[str, str]) -> None:
     unannounced = sorted(name for name in holders if not holders[name])
     if names_left := list(filter(is_announceable, unannounced)):
         ctx.screen.print_note(
-            f"nothing is known to announce {', '.join(names_left)}; on the service's host, run: "
+            f"nothing is known to announce {', '.join(names_left)}; on the service's host: "
             "certmesh cert edit SERVICE"
         )
     if names_left := [name for name in unannounced if not is_announceable(name)]:

@@ -87,8 +87,8 @@ def empty_list(ctx: CLIContext, label: str, host: str, *, is_expected: bool) -> 
         if is_expected and error.reason != Reason.PRIMARY_TOO_OLD:  # which keeps no lists
             ctx.screen.warn(
                 ProblemCode.ACCESS_REMAINS,
-                f"any list of {label} stays, and would apply to a later site ({error.detail}); "
-                "for each name that certmesh person list shows on it, run on the primary: "
+                f"any list of {label} stays, and would apply to a later site ({error.detail}); on "
+                "the primary: certmesh person list, then for each name that it shows: "
                 f"certmesh person disallow NAME {label}@{host}",
                 label,
             )

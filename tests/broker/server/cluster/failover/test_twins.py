@@ -283,7 +283,7 @@ def test_primary_says_where_copies_of_standby_run_and_where_to_act(open_mesh):
     problem = find_clone_problem(mesh["atlas"])
     assert COPY_ADDRESS in problem.text
     assert mesh.get_address("birch") in problem.text
-    assert "certmesh status on birch" in repr(problem)
+    assert "on birch: certmesh status" in repr(problem)
     assert "certmesh down" not in repr(problem)
 
 

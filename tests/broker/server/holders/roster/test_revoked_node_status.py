@@ -63,7 +63,7 @@ def test_first_status_warning_of_revoked_node_explains_how_to_rejoin(mesh: InPro
     assert view.node.put_out_reason == "member.name_taken"
     assert view.warnings[0].startswith("this host is revoked")
     name = f"cedar-{view.node.member_id[:4]}"
-    assert f"on the primary, run certmesh invite create {name}," in view.warnings[0]
+    assert f"on the primary: certmesh invite create {name};" in view.warnings[0]
     assert f"certmesh join --again --node-name {name} INVITE" in view.warnings[0]
     assert get_node_status(mesh["atlas"]).node.put_out == ""
 
@@ -73,7 +73,7 @@ def test_operator_revocation_reason_is_not_sent_to_revoked_node(mesh: InProcessM
     revoke_member_and_propagate(mesh, "cedar", "seen at a flea market, police informed")
     view = get_node_status(mesh["cedar"])
     assert view.node.put_out == "cedar was revoked"
-    assert "on the primary, run certmesh invite create cedar --rejoin," in view.warnings[0]
+    assert "on the primary: certmesh invite create cedar --rejoin;" in view.warnings[0]
 
 
 def test_accepted_heartbeat_clears_earlier_rejection(mesh: InProcessMesh) -> None:
@@ -204,7 +204,7 @@ def test_node_whose_name_was_taken_is_told_to_rejoin_under_new_name(mesh: InProc
         mesh["atlas"].ask(Service.GATEWAY, WhoAmI(lost.peer), WhoAmIAnswer)
     lost.ask(Service.HEARTBEAT, ReportMembershipRejected("atlas", raised.value.detail), Ack)
     warning = get_node_status(lost).warnings[0]
-    assert f"run certmesh invite create cedar-{lost.peer.member_id[:4]}," in warning
+    assert f"certmesh invite create cedar-{lost.peer.member_id[:4]};" in warning
     assert "--rejoin" not in warning
 
 

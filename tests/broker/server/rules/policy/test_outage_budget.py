@@ -177,7 +177,7 @@ def test_advice_for_expired_member_is_to_renew_in_the_grace_period_or_else_rejoi
     over = make_member_expiring_in(-DAY_S, delivery="expired")
     assert "can still renew" in assess_outage_now(over, policy=graceful).advice
     late = make_member_expiring_in(-DAY_S - 1, delivery="expired")
-    rejoins = "certmesh invite create pi --rejoin, then on that host run: certmesh join"
+    rejoins = "certmesh invite create pi --rejoin; then on that host: certmesh join"
     assert "expired_grace=365d" in assess_outage_now(late, policy=graceful).advice
     assert (
         rejoins
