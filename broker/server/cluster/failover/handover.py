@@ -58,10 +58,12 @@ def list_ready_standbys(failover: FailoverState, now_ms: Millis) -> list[str]:
     if followers is None or election is None:
         return []
     since_ms = Millis(now_ms - failover.settings.failover.grace.ms)
+    standbys = failover.node.get_other_key_holder_endpoints()  # a report outlasts a revocation
     return sorted(
         host
         for host, claim in failover.role_reports.items()
-        if claim.promotable
+        if host in standbys
+        and claim.promotable
         and (failover.ledger.is_shared or followers.get_durable_sequence(host))
         and not followers.is_stalled(host, failover.ledger.head.sequence, now_ms)
         and election.contacts.has_contact_since(host, since_ms)

@@ -271,6 +271,23 @@ def test_step_down_without_ready_standby_is_rejected(make_mesh: MakeMesh) -> Non
         mesh["atlas"].ask(Service.CONSOLE, StepDown("ann"), StepDownAnswer)
 
 
+def test_stopping_primary_does_not_hand_over_to_a_revoked_standby(mesh: InProcessMesh) -> None:
+    atlas = mesh["atlas"]
+    mesh.run(2_000)
+    atlas.ask(Service.CONSOLE, RevokeMember("birch", "stolen", "ann"), RevocationAnswer)
+    answer = atlas.ask(Service.WATCHDOG, StepDown("pool stop", closing=True), StepDownAnswer)
+    assert (answer.successor, atlas.role) == ("", "primary")
+
+
+@pytest.mark.parametrize("successor", ["", "birch"])
+def test_step_down_to_a_revoked_standby_is_rejected(mesh: InProcessMesh, successor: str) -> None:
+    atlas = mesh["atlas"]
+    mesh.run(2_000)
+    atlas.ask(Service.CONSOLE, RevokeMember("birch", "stolen", "ann"), RevocationAnswer)
+    with pytest.raises(ConflictError, match="ready to take over"):
+        atlas.ask(Service.CONSOLE, StepDown("ann", successor=successor), StepDownAnswer)
+
+
 def test_locking_primary_hands_over_to_standby(mesh: InProcessMesh) -> None:
     mesh.run(2_000)
     mesh["atlas"].ask(Service.CONSOLE, LockAuthority("ann"), CAInfoView)
