@@ -24,7 +24,7 @@ def confirm_crl_url_works(ctx: CLIContext, crl_url: str) -> None:
     ctx.screen.warn(
         ProblemCode.CRL_URL_UNUSABLE,
         f"{problem}; clients that check revocation would reject new certificates. To serve the "
-        "CRL from a node, on that node: certmesh trust page --enable",
+        "CRL from this node: certmesh trust page --enable",
     )
     ctx.confirm("Put this URL into certificates anyway?")
 

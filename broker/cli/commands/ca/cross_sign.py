@@ -133,6 +133,6 @@ def install(
     until = format_date(view.outside_until) if view.outside_until is not None else "-"
     ctx.screen.line(f'devices that trust "{view.outside_root}" trust this mesh until {until}')
     ctx.screen.print_note(
-        "services use it after their next renewal; to renew now, run on each host: "
-        "certmesh cert renew"
+        "services use it after their next renewal; to renew now: certmesh cert renew; then repeat "
+        "that on the other hosts"
     )

@@ -142,7 +142,9 @@ class FailoverForecast(msgspec.Struct, frozen=True):
                 for standby in standby_text.list_standbys(self.view.lines)
                 if standby.hint
             )
-            hint = next(hints, "certmesh standby nominate HOST --wait 1m, on the primary")
+            primaries = (line.host for line in self.view.lines if line.role == "primary")
+            primary = next(primaries, "the primary")
+            hint = next(hints, f"certmesh standby nominate HOST --wait 1m, on {primary}")
             detail = "no standby is ready to take over"
             return DrillCheckResult("succession", "fail", detail, hint)
         if self.database_loss:

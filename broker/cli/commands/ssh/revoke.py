@@ -230,8 +230,8 @@ def revoke_ca(ctx: CLIContext, *, current: bool, dry_run: bool, reason: str, wai
     if answer.stranded:
         ctx.screen.warn(
             ProblemCode.SSH_HOSTS_STRANDED,
-            f"no certificate can log in to {', '.join(answer.stranded)} until it trusts a new CA "
-            "(on that host: sudo certmesh ssh enable); make sure that you have another way in",
+            f"no certificate can log in to {', '.join(answer.stranded)} until a new CA is trusted "
+            "(on each such host: sudo certmesh ssh enable); make sure that you have another way in",
         )
     if not dry_run:
         if not already:

@@ -145,7 +145,8 @@ def _overrule_fence(
         raise WithheldError(
             f"{node.host} cannot take over: {reason}",
             hint=f"only if {node.fenced_by} was stolen, or the CA survives nowhere else, because "
-            "you must then repeat the revocations that it made: certmesh standby promote --force",
+            f"you must then repeat the revocations that {node.fenced_by} made: "
+            "certmesh standby promote --force",
         )
     if request.dry_run:
         return PromotionAnswer("would", node.term, f"{reason}, which is ignored")

@@ -17,7 +17,7 @@ from broker.wire.hosts.roster import AuthenticatedPeer
 from broker.wire.monitoring.problems import Action, Problem, ProblemCode, build_problem
 
 SEPARATE_CLONE_HINT = (
-    "certmesh invite create {host}-2, on the primary; then on the copy: "
+    "on the primary: certmesh invite create {host}-2; then on the copy: "
     "certmesh join --again --node-name {host}-2 INVITE"
 )
 """Commands that turn a clone into a separate member."""
@@ -73,9 +73,9 @@ def iter_cloned_member_warnings(node: NodeState, now_ms: Millis) -> Iterator[Pro
             f"two machines run as {host}{where}; one has a copy of the other's disk, and only "
             f"the {'first' if where else 'original'} is accepted",
             Action(
-                advice="to make the copy a separate host: "
-                f"{SEPARATE_CLONE_HINT.format(host=host)}; if the copy is not yours, the key "
-                f"of {host} is compromised: certmesh host revoke {host}"
+                advice="to make the copy a separate host, "
+                f"{SEPARATE_CLONE_HINT.format(host=host)}; if the copy is not yours, the key of "
+                f"{host} is compromised: certmesh host revoke {host}"
             ),
             host,
         )
@@ -87,7 +87,7 @@ def iter_warnings(node: NodeState) -> Iterator[Problem]:
         return
     fix = "stop this node: certmesh down"
     if node.role == "member":
-        fix = f"to make this machine a separate host: {SEPARATE_CLONE_HINT.format(host=node.host)}"
+        fix = f"to make this machine a separate host, {SEPARATE_CLONE_HINT.format(host=node.host)}"
     yield build_problem(
         ProblemCode.NODE_CLONED,
         f"another machine, at {node.mesh_view.original_address}, was already running as "

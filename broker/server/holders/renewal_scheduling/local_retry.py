@@ -31,7 +31,7 @@ from broker.wire.processes.work import RenewOwnCertificate
 
 LOCAL_OUTDATED = "outdated"
 REJOIN_HINT = (
-    "certmesh invite create {host} --rejoin, on the primary; then on this host: "
+    "on the primary: certmesh invite create {host} --rejoin; then on this host: "
     "certmesh join --again INVITE"
 )
 """Commands to rejoin for a host that has no usable certificate."""

@@ -275,7 +275,7 @@ class JournalReplicationStore(LocalState, JournalQueries):
             raise LedgerDamagedError(
                 f"{self._backend.display_location}: {conflict_message}: {error}; nothing was "
                 "changed",
-                hint="compare this node's journal with the primary's, on both: "
+                hint="compare the journals: certmesh audit verify; then on the primary: "
                 "certmesh audit verify",
             ) from error
         except BaseException:

@@ -281,7 +281,7 @@ def _apply_objections(
     grant = f"certmesh cert grant {label}@{host} --name NAME"
     if (report := node.deployments.find_report(member_id, entry.name)) and report.is_client:
         grant += " --use client"
-    hint = f"{grant}; to see its names: certmesh cert list, on {host}"
+    hint = f"{grant}; to see what NAME should be, on {host}: certmesh cert list"
     problem = f"{subject} cannot be renewed, because {NOT_GRANTED}"
     detail = f"{NOT_GRANTED}; run {hint}"
     return replace(

@@ -75,14 +75,14 @@ def find_problem(health: HealthState, at: Moment) -> Problem | None:
         return _describe_replaced_ca(health, at, text, rejoin)
     if node.fenced_by:
         text += ". If no key holder is left, restore a backup on a new machine"
-    return build_problem(Code.NODE_REMOVED, text, Action(advice=f"to rejoin: {rejoin}"))
+    return build_problem(Code.NODE_REMOVED, text, Action(advice=f"to rejoin, {rejoin}"))
 
 
 def _describe_replaced_ca(health: HealthState, at: Moment, text: str, rejoin: str) -> Problem:
     """Advise erasing the key only while another CA answers. An alert is read too late for that."""
     node = health.node
     retire = (
-        f"erase the CA key that this host still has: certmesh ca destroy; or to rejoin: {rejoin}"
+        f"erase the CA key that this host still has: certmesh ca destroy; or to rejoin, {rejoin}"
     )
     running = fencing.find_running_successor(health.failover, at.now_ms)
     refusal = _find_reclaim_refusal(health)

@@ -303,7 +303,9 @@ def test_old_ca_is_not_retired_until_ssh_host_and_user_certificates_are_reissued
         assert len({old.host_ca, old.user_ca, new.host_ca, new.user_ca}) == 4
         with pytest.raises(ConflictError) as refusal:
             mesh.finish()
-        assert "cedar: sudo certmesh ssh enable" in refusal.value.hint
+        assert (
+            "cedar, on each host with SSH enabled: sudo certmesh ssh enable" in refusal.value.hint
+        )
 
         run_reporting(report := replace(report, trusts=(old.pin, new.pin)))
         mesh.finish()
