@@ -107,7 +107,7 @@ def test_member_without_intact_certificate_recovers_by_following_status_hint(
         return [text for text in view["attention"] if "no certificate that is intact" in text]
 
     [text] = eventually(recovery_hints)
-    ca_command, member_command = re.findall(r"certmesh ([a-z][^,;]*?)(?:,|$)", text)
+    ca_command, member_command = re.findall(r"certmesh ([a-z][^;]*)", text)
     invite = primary_node.certmesh(*shlex.split(ca_command))["invite"]
     member_node.certmesh(*shlex.split(member_command.replace("INVITE", invite)), "--yes")
     member_node.certmesh("up")
