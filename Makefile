@@ -1,6 +1,6 @@
 # `make` lists the targets. Each target installs what it needs into ./.venv (contrib/bootstrap.sh).
 #
-#   PYTHON            interpreter for .venv (python3.13 or python3.12 if installed, else python3)
+#   PYTHON            interpreter for .venv (that of .python-version if installed, else python3)
 #   VENV              another directory to use instead of .venv
 #   DEMO              options for the demo
 #   NODE              home directory for `make up`
@@ -9,7 +9,7 @@
 #   SEEDS, FAULTS     number of seeds (500) and options for `make faults`
 #   MINUTES           time limit for `make faults` (0: none) and `make fuzz`
 #   JOBS              number of test processes (1 to 5, depending on the suite)
-#   HEAP_PYTHON       Python version (3.13) on which `make test-nodes` tests heap sharing
+#   HEAP_PYTHON       Python version (3.15) on which `make test-nodes` tests heap sharing
 #   SUITE, RUN        Debian release for `make debian`, and the targets to run in it
 #   ARCH              amd64 or arm64 (this machine's) for `make deb`, `make rpm` and `make tar`
 #   REVISION          package revision (1); raise it to rebuild a version with newer components
@@ -27,7 +27,7 @@ MINUTES ?= 0
 FAULTS ?=
 SUITE ?= trixie
 JOBS ?= 3
-HEAP_PYTHON ?= 3.13
+HEAP_PYTHON ?= 3.15
 ARCH :=
 REVISION := 1
 OUT :=
@@ -120,7 +120,7 @@ lint-project: JOBS = 2
 
 .PHONY: part-heap
 part-heap:
-	@sh contrib/python.sh $(HEAP_PYTHON) .venv-$(HEAP_PYTHON)
+	@place=$$(sh contrib/python.sh $(HEAP_PYTHON)) && $(MAKE) -s venv-dev VENV=.venv-$(HEAP_PYTHON) PYTHON=$$place/bin/python3
 	$(PYTEST:$(BIN)/%=.venv-$(HEAP_PYTHON)/bin/%) --suite heap $(NO_SKIPS)
 
 # Only root can build the image. For other users, pytest lists the tests as skipped.
@@ -263,7 +263,7 @@ man: $(DEV) ## write the man pages to ./build/man (read them with: man -M build/
 
 # $(call relock,FILE,ARGUMENTS) keeps the header of FILE and replaces its pins.
 relock = sed -n '/^\#/p' $(1) > .lock.new && printf 'hatchling>=1.25\neditables>=0.5\n' | \
-    uv pip compile $(2) --generate-hashes --universal --python-version 3.11 --no-emit-index-url \
+    uv pip compile $(2) --generate-hashes --universal --python-version 3.14 --no-emit-index-url \
     --no-emit-find-links --no-header --no-annotate --quiet >> .lock.new && mv .lock.new $(1)
 
 .PHONY: lock

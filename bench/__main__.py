@@ -25,6 +25,7 @@ from bench import (
     startup_and_recovery,
     timer_member,
 )
+from contrib.packages.targets import BuildError
 
 BENCHMARKS = {
     "weight": resource_usage.measure,
@@ -43,7 +44,7 @@ BENCHMARKS = {
 }
 PACKAGED = frozenset({"release", "lists"})
 """The benchmarks whose nodes run from packages."""
-FAILURES = (OSError, RuntimeError, TypeError, subprocess.SubprocessError)
+FAILURES = (BuildError, OSError, RuntimeError, TypeError, subprocess.SubprocessError)
 """Errors that fail one benchmark: a timeout, a crashed process or an error reply."""
 BENCHMARK_TIMEOUT_S = 1200
 """Timeout for one benchmark. The remaining benchmarks still run."""

@@ -6,6 +6,7 @@ import sys
 import tempfile
 from pathlib import Path
 
+from contrib.packages import released
 from contrib.packages.targets import CHECKOUT, PREFIX
 
 LAST_RELEASE = "3490177"
@@ -21,15 +22,11 @@ def lay_out_packages(directory: Path) -> None:
     """Lay out both packages, each with its own build code. The first call downloads their Python.
 
     Raises:
-        RuntimeError: The Git history lacks the release.
+        BuildError: The Git history lacks the release.
     """
-    command = ["git", "archive", LAST_RELEASE]
-    archive = subprocess.run(command, cwd=CHECKOUT, capture_output=True, check=False)
-    if archive.returncode:
-        raise RuntimeError(f"this checkout lacks commit {LAST_RELEASE}; fetch the whole history")
-    with tempfile.TemporaryDirectory() as released:
-        subprocess.run(["tar", "-x", "-C", released], input=archive.stdout, check=True)
-        for name, source in (("new", CHECKOUT), ("old", Path(released))):
+    with tempfile.TemporaryDirectory() as old:
+        released.export(LAST_RELEASE, Path(old))
+        for name, source in (("new", CHECKOUT), ("old", Path(old))):
             lay_out = [sys.executable, "-c", _LAY_OUT, str(directory / name)]
             subprocess.run(lay_out, cwd=source, check=True)
 

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -28,7 +28,6 @@ from broker.wire.messages import AnyReply
 from broker.wire.node import GetNode, Membership, NodeView
 from tests.support.workers.fake_members import FakeMembers, FakeMemberState
 
-T = TypeVar("T")
 PORTS = ("14742", "14743")
 TIMEOUT_S = 90.0
 POLL_S = 0.002
@@ -126,7 +125,7 @@ def hand_over(old: BenchNode, new: BenchNode) -> None:
         wait_until(lambda: fetch_node_status(target).role == "primary", "the new primary")
 
 
-def require_reply_type(reply: AnyReply, kind: type[T]) -> T:
+def require_reply_type[T](reply: AnyReply, kind: type[T]) -> T:
     """Return the reply, or raise `TypeError` if it is not a `kind`."""
     if not isinstance(reply, kind):
         raise TypeError(f"request failed: {reply}")

@@ -6,28 +6,20 @@ set -eu
 cd "$(dirname "$0")/.."
 venv=${BOOTSTRAP_VENV:-.venv}
 
-# A node needs the least memory on Python 3.13 and 3.12 (docs/reference/performance.md), so prefer those.
-choose_python() {
-    for name in python3 python3.13 python3.12; do
-        "$name" -c 'import shutil, sys
-shutil.which("uv") or __import__("ensurepip")
-sys.exit(sys.version_info[:2] not in [(3, 12), (3, 13)])' 2>/dev/null && echo "$name" && return
-    done
-    echo python3
-}
-python=${PYTHON:-$(choose_python)}
+is_recent() { "$1" -c 'import sys; sys.exit(sys.version_info < (3, 14))' 2>/dev/null; }
+python=${PYTHON:-$(name=python$(cat .python-version) && is_recent "$name" && echo "$name" || echo python3)}
 
 missing() {
     printf '%s\n' "$@" >&2
     exit 69
 }
 
-"$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || missing \
-    "certmesh needs Python 3.11 or newer; '$python' is not." \
-    "Install one, or name it:  make PYTHON=/path/to/python3.11"
+is_recent "$python" || missing \
+    "certmesh needs Python 3.14 or newer; '$python' is not." \
+    "Install one, for example with 'uv python install 3.15', or name it:  make PYTHON=/path/to/python3.15"
 
 # Start over if the interpreter of an existing environment is missing or too old.
-"$venv"/bin/python -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null ||
+is_recent "$venv"/bin/python ||
     case $venv in
     .venv*) rm -rf "$venv" ;;
     *) missing "VENV must be a directory name that starts with .venv, not '$venv'." ;;

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Runs `make test` as a new user would: without root, in a minimal Debian that has only the packages that the
+# Runs `make test` as a new user would: without root, in a minimal Debian that has only what the
 # README names. The tests that this skips are then run as root, and listed in build/tests/skipped.
 # With RUN="TARGET ...", the user runs those targets instead.
 # The system and its .venv stay in the cache (contrib/cache.sh). Packages come from this machine's apt sources
@@ -9,8 +9,9 @@ set -eu
 cd "$(dirname "$0")/.."
 . contrib/cache.sh
 suite=$1
-packages=python3-venv,make
-root=$cache/debian-$suite-$(echo $packages | digest)
+packages=make
+python_version=3.15
+root=$cache/debian-$suite-$(echo $packages $python_version | digest)
 uid=64200
 checkout=/home/tester/certmesh
 
@@ -25,6 +26,9 @@ make_system() {
         tail -n 20 "$root.log" >&2
         missing "debootstrap could not make $suite"
     }
+    python=$(sh contrib/python.sh $python_version)
+    cp -a --parents "$python" "$root"
+    ln -s "$python/bin/python3" "$root/usr/bin/python3"
     chroot "$root" useradd --create-home --uid $uid -K UID_MAX=$uid tester
     touch "$root/complete"
 }

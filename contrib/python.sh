@@ -1,20 +1,19 @@
 #!/bin/sh
-# Creates a development environment with another version of Python: the installed one, or else conda-forge's,
-# which micromamba downloads into the cache (contrib/cache.sh).
-# Usage: sh contrib/python.sh VERSION VENV     Exits with 69 if neither is available.
+# Downloads conda-forge's build of a Python version into the cache (contrib/cache.sh), and prints its
+# directory. Every user can run it, and it works in any Debian that has a copy at the same path.
+# Usage: sh contrib/python.sh VERSION     Exits with 69 if a prerequisite is missing.
 set -eu
 cd "$(dirname "$0")/.."
 . contrib/cache.sh
-place=$cache/python-$1
+version=$1
+place=$cache/python-$version
 
-works() { "$python" -c 'import ensurepip' 2>/dev/null; }
-
-python=python$1
-works || python=$place/bin/python
-if ! works; then
-    command -v micromamba >/dev/null ||
-        missing "Python $1 is not installed. Install it with its venv module, or install micromamba."
+exec 9>"$place.lock"
+flock 9
+if [ ! -e "$place/complete" ]; then
+    command -v micromamba >/dev/null || missing "Python $version comes from conda-forge. Install micromamba."
     rm -rf "$place"
-    micromamba create --quiet --yes --prefix "$place" --channel conda-forge "python=$1"
+    micromamba create --quiet --yes --prefix "$place" --channel conda-forge "python=$version" >&2
+    touch "$place/complete"
 fi
-exec make --no-print-directory venv-dev VENV="$2" PYTHON="$python"
+echo "$place"

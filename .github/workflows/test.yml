@@ -23,4 +23,7 @@ jobs:
         with:
           fetch-depth: 0 # some tests run earlier releases
           persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - run: make ${{ matrix.target }}

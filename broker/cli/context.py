@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 from shlex import quote
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -26,7 +26,6 @@ if TYPE_CHECKING:
     from broker.common.runtime.paths import Paths
     from broker.common.settings.sections import Settings
 
-R = TypeVar("R")
 HOME_VARIABLE = "CERTMESH_HOME"
 SYSTEM_HOME = Path(hints.SYSTEM_HOME)
 SETTINGS_FILE = "certmesh.toml"
@@ -53,7 +52,7 @@ class CLIContext:
     yes: bool = False
     timeout_ms: int | None = None
     operator_option: str = ""
-    run_timer_member: "Callable[[Paths], None] | None" = None
+    run_timer_member: Callable[[Paths], None] | None = None
     tolerates_invalid_settings: bool = False
     settings_error: SettingsError | None = None
     """Set once the command has gone on despite an error in the settings file."""
@@ -97,7 +96,7 @@ class CLIContext:
         return self.home / SETTINGS_FILE
 
     @cached_property
-    def settings(self) -> "Settings":
+    def settings(self) -> Settings:
         """The node's settings.
 
         Raises:
@@ -116,7 +115,7 @@ class CLIContext:
                 raise
             return self._fall_back_to_valid_settings(error)
 
-    def _fall_back_to_valid_settings(self, error: SettingsError) -> "Settings":
+    def _fall_back_to_valid_settings(self, error: SettingsError) -> Settings:
         """Warn that the settings file is invalid, and return the settings that are still usable.
 
         Raise `error` if those settings do not point to an enrolled node.
@@ -136,7 +135,7 @@ class CLIContext:
             )
         return settings
 
-    def _get_paths_of_running_node(self) -> "Paths":
+    def _get_paths_of_running_node(self) -> Paths:
         """Return `paths`, even if the settings file was broken after the node started."""
         from broker.common.runtime.paths import resolve_node_paths  # noqa: PLC0415 (help needs no msgspec)
 
@@ -159,7 +158,7 @@ class CLIContext:
         vars(self).pop("settings", None)
 
     @property
-    def paths(self) -> "Paths":
+    def paths(self) -> Paths:
         """The node's file paths. Raises the same errors as `settings`."""
         from broker.common.runtime.paths import resolve_node_paths  # noqa: PLC0415 (help needs no msgspec)
 
@@ -169,7 +168,7 @@ class CLIContext:
         """Return the `--timeout` value, or `default_ms` if the option was not given."""
         return int(self.timeout_ms or default_ms)  # the option is a `Duration`
 
-    def create_api_client(self, default_ms: int = TIMEOUT_MS) -> "APIClient":
+    def create_api_client(self, default_ms: int = TIMEOUT_MS) -> APIClient:
         """Create an admin API client for the selected node. It does not connect yet."""
         from broker.cli.api.client import APIClient  # noqa: PLC0415 (help needs no HTTP)
         from broker.cli.api.remote import PrintRequestClient, create_client_for_node  # noqa: PLC0415 (help needs no HTTP)
@@ -196,7 +195,7 @@ class CLIContext:
             self.screen.print_note(declined)
             raise click.exceptions.Exit(Exit.FAILED)
 
-    def unless_done(self, action: "Callable[[], R]") -> R | None:
+    def unless_done[R](self, action: Callable[[], R]) -> R | None:
         """Return the result of `action`, or print a note and return None if it was already done.
 
         This makes a command idempotent. Only an error whose `already` flag is set counts as
@@ -246,7 +245,7 @@ class CLIContext:
             return ""  # loading them could print a warning
         try:
             return str(json.loads(self.paths.membership.read_bytes())["host"])
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             return ""
 
     def _suggest_node(self) -> str:

@@ -6,7 +6,7 @@ times its 100 ms budget. A test checks that the static summaries match the comma
 
 import importlib
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, override
 
 import click
 from click.shell_completion import CompletionItem
@@ -30,20 +30,21 @@ class LazyGroup(click.Group):
         super().__init__(*args, **options)
         self.lazy = dict(lazy or {})
 
-    def list_commands(self, ctx: click.Context) -> list[str]:  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def list_commands(self, ctx: click.Context) -> list[str]:
         """Return all command names in declaration order."""
         return [*self.lazy, *super().list_commands(ctx)]
 
-    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """Import and return one command, by its current or former name."""
         cmd_name = renamed_commands.CURRENT_NAMES.get(cmd_name, cmd_name)
         if cmd_name not in self.lazy:
             return super().get_command(ctx, cmd_name)
         return import_command(self.lazy[cmd_name][0])
 
-    def shell_complete(  # type: ignore[explicit-override]  # typing.override is 3.12
-        self, ctx: click.Context, incomplete: str
-    ) -> list[CompletionItem]:
+    @override
+    def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
         """Complete command names without importing any command."""
         completions = [
             CompletionItem(name, help=summary)

@@ -4,7 +4,7 @@ import os
 import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import nullcontext
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, override
 
 import click
 
@@ -56,7 +56,8 @@ class DurationType(click.ParamType[Duration]):
 
     name = "duration"
 
-    def convert(  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def convert(
         self, value: Any, param: click.Parameter | None, ctx: click.Context | None
     ) -> Duration:
         """Parse the duration, or fail with a usage error."""
@@ -76,9 +77,8 @@ class SettingsFileParamType(click.ParamType[str]):
 
     name = "file"
 
-    def convert(  # type: ignore[explicit-override]  # typing.override is 3.12
-        self, value: Any, param: click.Parameter | None, ctx: click.Context | None
-    ) -> str:
+    @override
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
         """Return the expanded path, or fail with a usage error."""
         path = os.path.expanduser(str(value))  # noqa: PTH111 (importing pathlib would slow down --help)
         if os.path.basename(path) != SETTINGS_FILE:  # noqa: PTH119 (as above)
@@ -89,11 +89,13 @@ class SettingsFileParamType(click.ParamType[str]):
 class _GlobalOption(click.Option):
     """An option that takes its last value, and notes all of them, before or after a subcommand."""
 
-    def add_to_parser(self, parser: Any, ctx: click.Context) -> None:  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def add_to_parser(self, parser: Any, ctx: click.Context) -> None:
         del ctx
         parser.add_option(obj=self, opts=self.opts, dest=self.name, action="append")
 
-    def handle_parse_result(  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def handle_parse_result(
         self, ctx: click.Context, opts: Mapping[str, Any], args: list[str]
     ) -> tuple[Any, list[str]]:
         name = str(self.name)
@@ -181,7 +183,7 @@ def build_global_options(*, hidden: bool) -> list[click.Option]:
     ]
 
 
-def _run_timer_member(paths: "Paths") -> None:
+def _run_timer_member(paths: Paths) -> None:
     from broker.cli.node import timer  # noqa: PLC0415 (rarely needed)
 
     timer.start_until_command_exits(paths)
@@ -223,7 +225,8 @@ class CommandWithGlobalOptions(click.Command):
         super().__init__(*args, **extra)
         self._as_owner = as_owner
 
-    def get_params(self, ctx: click.Context) -> list[click.Parameter]:  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def get_params(self, ctx: click.Context) -> list[click.Parameter]:
         """Return the command's options, plus the global options whose names do not conflict."""
         own = super().get_params(ctx)
         own_flags = {flag for param in own for flag in param.opts}
@@ -232,17 +235,20 @@ class CommandWithGlobalOptions(click.Command):
         ]
         return [*own, *shared]
 
-    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the examples, then the common options, then the advanced ones."""
         write_examples(ctx, formatter)
         write_options(ctx, formatter)
 
-    def get_short_help_str(self, limit: int = 45) -> str:  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def get_short_help_str(self, limit: int = 45) -> str:
         """Return the whole summary, for completion and suggestions."""
         del limit
         return get_first_sentence(self.help or "")
 
-    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Parse the arguments, and note the options of which click keeps only the last value."""
         original = list(args)
         rest = super().parse_args(ctx, args)
@@ -259,7 +265,8 @@ class CommandWithGlobalOptions(click.Command):
         ]
         return rest
 
-    def invoke(self, ctx: click.Context) -> Any:  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def invoke(self, ctx: click.Context) -> Any:
         """Run the command, converting a `MeshError` to an error message and exit status."""
         # Libraries warn about oddities in users' files, with source lines. `python -W` still works.
         warnings.filterwarnings("ignore", category=UserWarning, append=True)
@@ -310,28 +317,33 @@ class CommandGroup(click.Group):
         super().__init__(*args, **extra)
         self._lazy = lazy or {}
 
-    def list_commands(self, ctx: click.Context) -> list[str]:  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def list_commands(self, ctx: click.Context) -> list[str]:
         """Return the subcommands in definition order, which follows the order of typical use."""
         del ctx
         return [*self._lazy, *self.commands]
 
-    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """Return one subcommand, importing it if necessary."""
         if cmd_name in self._lazy:
             return import_command(self._lazy[cmd_name])
         return super().get_command(ctx, cmd_name)
 
-    def get_params(self, ctx: click.Context) -> list[click.Parameter]:  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def get_params(self, ctx: click.Context) -> list[click.Parameter]:
         """Return the group's options and the global options."""
         return [*super().get_params(ctx), *build_global_options(hidden=True)]
 
-    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the subcommands before the options."""
         write_subcommands(self, ctx, formatter)
         write_examples(ctx, formatter)
         write_options(ctx, formatter)
 
-    def get_short_help_str(self, limit: int = 45) -> str:  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def get_short_help_str(self, limit: int = 45) -> str:
         """Return the whole summary, which click would cut off."""
         del limit
         return get_first_sentence(self.help or "")

@@ -1,20 +1,18 @@
 """The option that names ports to probe."""
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
 from broker.common.settings.probe_target import TARGET_FORMS, TARGETS_MAX, normalize_probe_target
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 NO_PROBE = ("none",)
 """The value of a service's `--probe none`."""
 _UNKNOWN_HOST = "host.invalid"
 
 
-def probe_option(
+def probe_option[F: Callable[..., Any]](
     help_text: str,
     flag: str = "--probe",
     name: str = "probes",

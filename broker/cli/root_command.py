@@ -4,7 +4,7 @@ import io
 import os
 import sys
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, override
 
 import click
 
@@ -118,7 +118,8 @@ _FULL_HELP = "certmesh.full_help"
 class RootGroup(LazyGroup):
     """The `certmesh` command. Every failure produces a message and a documented exit status."""
 
-    def get_params(self, ctx: click.Context) -> list[click.Parameter]:  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def get_params(self, ctx: click.Context) -> list[click.Parameter]:
         """Return the global options."""
         version = click.Option(
             ["--version"],
@@ -138,7 +139,8 @@ class RootGroup(LazyGroup):
         )
         return [*super().get_params(ctx), help_all, *build_global_options(hidden=False), version]
 
-    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the everyday tasks, the commands and the options, without importing any command."""
         with formatter.section("Everyday tasks"):
             formatter.write_dl([(t, f"certmesh {line}") for t, line in EVERYDAY_TASKS.items()])
@@ -149,7 +151,8 @@ class RootGroup(LazyGroup):
             _write_common_commands(formatter)
         write_options(ctx, formatter, with_advanced=is_full)
 
-    def main(self, args: Sequence[str] | None = None, **extra: Any) -> Any:  # type: ignore[override,explicit-override]  # one signature; typing.override is 3.12
+    @override
+    def main(self, args: Sequence[str] | None = None, **extra: Any) -> Any:  # type: ignore[override]  # one signature
         """Run one command line and exit with its status."""
         argv = list(sys.argv[1:] if args is None else args)
         extra |= {"standalone_mode": False, "prog_name": "certmesh"}
@@ -164,7 +167,7 @@ class RootGroup(LazyGroup):
             sys.stdout.flush()
         except BrokenPipeError:
             return _handle_broken_pipe()
-        except (click.exceptions.Abort, KeyboardInterrupt):
+        except click.exceptions.Abort, KeyboardInterrupt:
             sys.stderr.write("interrupted\n")
             return Exit.INTERRUPTED
         except click.ClickException as error:

@@ -6,7 +6,6 @@ interfaces and run no hooks.
 
 import contextlib
 import os
-import tomllib
 from pathlib import Path
 
 from broker.cli.settings_storage import write_settings_file
@@ -15,6 +14,7 @@ from broker.common.runtime.files import write_atomic_keep_group_read
 from broker.common.settings.loading import apply_environment_overrides, parse_settings
 from broker.common.settings.sections import Settings
 from broker.common.settings.toml_parsing import (
+    InvalidTOMLError,
     parse_lenient_toml,
     read_settings_bytes,
     read_toml_text,
@@ -55,7 +55,7 @@ def load_valid_part_of_settings(file: Path) -> Settings:
     for source in (file, get_settings_backup_path(file)):
         try:
             raw = parse_lenient_toml(read_toml_text(source))
-        except (OSError, tomllib.TOMLDecodeError):
+        except OSError, InvalidTOMLError:
             continue
         for variable, text in os.environ.items():
             with contextlib.suppress(SettingsError):

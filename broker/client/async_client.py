@@ -140,14 +140,14 @@ class AsyncBrokerClient:
         if state != self._reported_state:
             self._wakeup.set()  # report the change at once; a user may be watching
 
-    async def ask(
+    async def ask[R: Reply](
         self,
         request: Request,
-        kind: type[protocol.R],
+        kind: type[R],
         *,
         timeout_ms: int = protocol.REQUEST_TIMEOUT_MS,
         request_id: bytes | None = None,
-    ) -> protocol.R:
+    ) -> R:
         """Send `request` and return the reply. Raises the same errors as `BrokerClient.ask`.
 
         Raises:

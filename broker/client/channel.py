@@ -32,7 +32,7 @@ class Channel:
     `rejection` is the reason the broker refused the connection, if known.
     """
 
-    def __init__(self, socket: "zmq.Socket[bytes]") -> None:
+    def __init__(self, socket: zmq.Socket[bytes]) -> None:
         self.socket = socket
         self.rejection: MeshError | None = None
         self.connected = False
@@ -86,7 +86,7 @@ class Channel:
 class LocalChannel(Channel):
     """A channel to the broker of the node at `paths`."""
 
-    def __init__(self, socket: "zmq.Socket[bytes]", paths: Paths) -> None:
+    def __init__(self, socket: zmq.Socket[bytes], paths: Paths) -> None:
         super().__init__(socket)
         self.paths = paths
 

@@ -5,7 +5,6 @@ Lazy Pirate pattern from the ZeroMQ guide.
 """
 
 import os
-from typing import TypeVar
 
 import msgspec
 
@@ -42,8 +41,6 @@ RESEND_INTERVAL_MS = 1000
 
 HEARTBEAT_DEADLINE_MS_MIN = 1000
 START_HINT = "start it with `certmesh up`"
-
-R = TypeVar("R", bound=Reply)
 
 
 class WaitingForLedgerError(errors.UnavailableError):
@@ -92,7 +89,7 @@ def encode_request(request_id: bytes, request: Request, ttl_ms: int) -> list[byt
     return frames
 
 
-def unwrap_reply(reply: Reply, reply_type: type[R]) -> R:
+def unwrap_reply[R: Reply](reply: Reply, reply_type: type[R]) -> R:
     """Return `reply` if it has the expected type, or raise the error it contains.
 
     Raises:
@@ -110,7 +107,7 @@ def error_from_fault(fault: ErrorReply) -> errors.MeshError:
     """Convert an `ErrorReply` to the `MeshError` subclass for its code."""
     try:
         error_class = errors.map_error_codes_to_classes()[errors.ErrorCode(fault.code)]
-    except (ValueError, KeyError):
+    except ValueError, KeyError:
         error_class = errors.InternalError
     if error_class is errors.UnavailableError and fault.reason == Reason.LEDGER_AWAITED:
         error_class = WaitingForLedgerError

@@ -11,9 +11,10 @@ Reconnection rules:
 3. A connected client that gets no reply within `REPLY_TIMEOUT_MS` opens a new socket.
 """
 
+from typing import override
+
 import msgspec
 import zmq
-from typing_extensions import override
 from zmq.utils.monitor import parse_monitor_message
 
 from broker.client.channel import Channel, PlainContext
@@ -157,7 +158,7 @@ class RemoteChannel(Channel):
         self.connected = False
         self.socket = self._new_socket()
 
-    def _new_socket(self) -> "zmq.Socket[bytes]":
+    def _new_socket(self) -> zmq.Socket[bytes]:
         suffix = f"/{self._sockets_opened}".encode() if self._sockets_opened else b""
         self._sockets_opened += 1
         endpoint = self._endpoint

@@ -18,7 +18,7 @@ from broker.common.errors import DeadlineError, MeshError
 from broker.common.runtime.metrics import MetricsRecorder
 from broker.common.runtime.paths import Paths
 from broker.common.units import Millis
-from broker.wire.base import Request
+from broker.wire.base import Reply, Request
 from broker.wire.ids import Service
 from broker.wire.messages import ReplyEnvelope
 from broker.wire.processes.liveness import Goodbye, WorkerHeartbeat, WorkerRegistered
@@ -120,7 +120,7 @@ class BrokerClient:
         """The heartbeat interval that the broker requested."""
         return self.welcome.beat_every_ms if self.welcome else BEAT_EVERY_MS
 
-    def descriptors(self) -> tuple["zmq.Socket[bytes]", ...]:
+    def descriptors(self) -> tuple[zmq.Socket[bytes], ...]:
         """Return the sockets to poll. Call `collect` when one is readable.
 
         Call this before every wait, because a client of a remote broker may replace its socket.
@@ -128,13 +128,13 @@ class BrokerClient:
         exchange = self._core
         return tuple(dict.fromkeys((exchange.control.socket, exchange.requests.socket)))
 
-    def ask(
+    def ask[R: Reply](
         self,
         request: Request,
-        kind: type[protocol.R],
+        kind: type[R],
         *,
         timeout_ms: int = protocol.REQUEST_TIMEOUT_MS,
-    ) -> protocol.R:
+    ) -> R:
         """Send `request` and return the broker's reply, which must be of type `kind`.
 
         Raises:

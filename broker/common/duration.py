@@ -14,7 +14,7 @@ class Duration(int):
     """A duration in milliseconds. A unit is always required when parsing."""
 
     @classmethod
-    def parse(cls, text: str) -> "Duration":
+    def parse(cls, text: str) -> Duration:
         """Parse a number with a unit, such as `30d` or `250ms`, or raise `ValueError`."""
         match = _DURATION_PATTERN.fullmatch(text.strip())
         if match is None:

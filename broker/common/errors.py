@@ -360,7 +360,7 @@ class SettingsError(MeshError):
     cause: str = ""  # `detail` without the file's name, if it begins with that
 
     @classmethod
-    def in_source(cls, source: str, cause: str, *, hint: str) -> "SettingsError":
+    def in_source(cls, source: str, cause: str, *, hint: str) -> SettingsError:
         error = cls(f"{source}: {cause}", hint=hint)
         error.cause = cause
         return error

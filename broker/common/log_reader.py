@@ -153,7 +153,7 @@ def _parse_json_line(program: str, line: bytes) -> LogEntry | None:
         fields = msgspec.json.decode(line, type=dict[str, Any])
         level = fields["level"] if fields["level"] in LEVELS else "error"
         return LogEntry(str(fields["ts"]), program, level, str(fields["event"]), fields)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, KeyError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError, KeyError:
         return None
 
 

@@ -15,7 +15,8 @@ from msgspec.structs import replace
 from broker.common.display import revocation_report
 from broker.common.errors import ConflictError, MeshError, NotFoundError
 from broker.common.text import truncate
-from broker.wire.api import APIRequest, R
+from broker.wire.api import APIRequest
+from broker.wire.base import Reply
 from broker.wire.certificates.guests import RevokeGuest
 from broker.wire.hostname import is_dns_name
 from broker.wire.hosts.roster import RevokeMember
@@ -36,7 +37,7 @@ _SHORTFALLS = (ProblemCode.ACCESS_REMAINS, ProblemCode.SSH_KEYS_NOT_REVOKED)
 
 
 class AccessBackend(Protocol):
-    def call(self, request: APIRequest[R]) -> R:
+    def call[R: Reply](self, request: APIRequest[R]) -> R:
         """Search for access, or revoke one entry."""
 
     def count_changes(self) -> int:

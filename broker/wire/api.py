@@ -9,22 +9,19 @@ here; they are `Route` objects in `workers/console`.
 import sys
 from collections.abc import Callable, Mapping
 from functools import cached_property
-from typing import Any, ForwardRef, Generic, Literal, TypeVar, get_args
+from typing import Any, ForwardRef, Literal, get_args
 
 import msgspec
 
 from broker.wire.base import Body, RedactedRepr, Reply, Request
 from broker.wire.ids import Scope
 
-R = TypeVar("R", bound=Reply)
-C = TypeVar("C", bound=type[Request])
-
 TIMEOUT_MS = 5_000
 CALLER_FIELDS = ("operator", "own_guests_only", "by_token_or_session", "by_page")
 """Fields that the console fills in from the authenticated caller. No body contains them."""
 
 
-class APIRequest(Request, Generic[R], frozen=True):
+class APIRequest[R: Reply](Request, frozen=True):
     """A broker request that the admin API exposes. `R` is the type of its reply."""
 
 
@@ -116,7 +113,7 @@ ENDPOINTS: list[Endpoint] = []
 """The endpoints of the modules imported so far. `wire.messages` imports them all."""
 
 
-def endpoint(  # noqa: PLR0913 (one parameter per property of a route)
+def endpoint[C: type[Request]](  # noqa: PLR0913 (one parameter per property of a route)
     route: str,
     summary: str,
     *,

@@ -1,22 +1,14 @@
-"""Base classes of everything that crosses a process or node boundary.
-
-No `from __future__ import annotations` here or in any wire module: msgspec reads annotations when
-the class is made.
-"""
+"""Base classes of everything that crosses a process or node boundary."""
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any, override
 
 import msgspec
-from typing_extensions import override
 
 from broker.wire.ids import Count, Text
 
-C = TypeVar("C", bound=type)
-S = TypeVar("S", bound=msgspec.Struct)
 
-
-def with_schema_name(name: str) -> Callable[[C], C]:
+def with_schema_name[C: type](name: str) -> Callable[[C], C]:
     """Return a class decorator that sets a struct's name in the OpenAPI and JSON schemas.
 
     Schema names must not change, even if the Python class is renamed.
@@ -29,7 +21,7 @@ def with_schema_name(name: str) -> Callable[[C], C]:
     return rename
 
 
-def copy_fields(kind: type[S], source: msgspec.Struct, /, **given: object) -> S:
+def copy_fields[S: msgspec.Struct](kind: type[S], source: msgspec.Struct, /, **given: object) -> S:
     """Return a `kind` with the values `given`, and its other fields as they are in `source`.
 
     This converts between a body and a message that inherits from it. A field that `source` lacks

@@ -32,7 +32,7 @@ def verify_checksum(raw: bytes) -> None:
     """
     try:
         fields = msgspec.json.decode(raw, type=dict[str, Any])
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ValueError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ValueError:
         raise MalformedMessageError("not a JSON object") from None
     stored = fields.pop(CHECKSUM, None)
     if stored is not None and stored != _compute_crc32_of_fields(fields):

@@ -5,7 +5,6 @@ The size is checked before decoding. Invalid input always raises one of the four
 """
 
 from collections.abc import Sequence
-from typing import TypeVar
 
 import msgspec
 
@@ -59,9 +58,6 @@ _calls: msgspec.msgpack.Decoder[RequestEnvelope] = msgspec.msgpack.Decoder(Reque
 _answers: msgspec.msgpack.Decoder[ReplyEnvelope] = msgspec.msgpack.Decoder(ReplyEnvelope)
 _events: msgspec.msgpack.Decoder[AnyEvent] = msgspec.msgpack.Decoder(AnyEvent)
 _facts: msgspec.msgpack.Decoder[AnyFact] = msgspec.msgpack.Decoder(AnyFact)
-
-T = TypeVar("T")
-B = TypeVar("B", bound=Body)
 
 
 def encode(message: RequestEnvelope | ReplyEnvelope | AnyEvent) -> list[bytes]:
@@ -129,7 +125,9 @@ def encode_untagged_struct(body: Body) -> bytes:
     return _encoder.encode(body)
 
 
-def decode_untagged_struct(raw: bytes, kind: type[B], bytes_max: int = MESSAGE_BYTES_MAX) -> B:
+def decode_untagged_struct[B: Body](
+    raw: bytes, kind: type[B], bytes_max: int = MESSAGE_BYTES_MAX
+) -> B:
     """Decode an untagged struct. Raises the same errors as `decode_request_envelope`."""
     if len(raw) > bytes_max:
         raise errors.OversizedMessageError(
@@ -148,7 +146,7 @@ def extract_request_id(frames: Sequence[bytes]) -> bytes | None:
         return None
     try:
         raw = msgspec.msgpack.decode(frames[1], type=_RequestIDOnlyEnvelope)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ValueError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ValueError:
         return None
     return raw.request_id
 
@@ -159,7 +157,7 @@ class _RequestIDOnlyEnvelope(Body, frozen=True):
     request_id: bytes
 
 
-def _decode_frames(frames: Sequence[bytes], decoder: msgspec.msgpack.Decoder[T]) -> T:
+def _decode_frames[T](frames: Sequence[bytes], decoder: msgspec.msgpack.Decoder[T]) -> T:
     if len(frames) != len((VERSION_FRAME, b"")):
         raise errors.MalformedMessageError(f"expected 2 frames, got {len(frames)}")
     version, body = frames
@@ -175,7 +173,7 @@ def _decode_frames(frames: Sequence[bytes], decoder: msgspec.msgpack.Decoder[T])
     return _decode_untrusted(body, decoder)
 
 
-def _decode_untrusted(body: bytes, decoder: msgspec.msgpack.Decoder[T]) -> T:
+def _decode_untrusted[T](body: bytes, decoder: msgspec.msgpack.Decoder[T]) -> T:
     # On malicious input, msgspec can also raise UnicodeDecodeError and RecursionError.
     try:
         return decoder.decode(body)
@@ -186,7 +184,7 @@ def _decode_untrusted(body: bytes, decoder: msgspec.msgpack.Decoder[T]) -> T:
                 hint="one side is newer; install the same release on both and restart them",
             ) from None
         raise errors.MalformedMessageError(f"not a valid message: {error}") from None
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ValueError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ValueError:
         raise errors.MalformedMessageError("not a valid certmesh message") from None
 
 

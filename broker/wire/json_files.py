@@ -4,16 +4,13 @@ This is separate from `codec` so that a command that reads one file need not imp
 """
 
 from collections.abc import Sequence
-from typing import TypeVar
 
 import msgspec
 
 from broker.common.errors import MalformedMessageError
 
-S = TypeVar("S", bound=msgspec.Struct | Sequence[msgspec.Struct])
 
-
-def decode_json(raw: bytes, kind: type[S]) -> S:
+def decode_json[S: msgspec.Struct | Sequence[msgspec.Struct]](raw: bytes, kind: type[S]) -> S:
     """Decode JSON into a struct, or a sequence of them.
 
     Raises:

@@ -5,7 +5,7 @@
 set -eu
 cd "$(dirname "$0")/../.."
 . contrib/cache.sh
-place=$cache/containers
+place=$cache/containers-$(cat .python-version)
 
 for program in podman buildah runc debootstrap; do
     command -v $program >/dev/null && [ "$(id -u)" = 0 ] ||
@@ -28,9 +28,12 @@ tmp_dir = "/run/certmesh-test/engine"
 END
 
 if ! podman image exists localhost/certmesh-base; then
-    # The wheels are downloaded for the Python of .venv, so the base must have that version too.
-    debootstrap --variant=minbase --include=python3,python3-venv,nginx \
+    debootstrap --variant=minbase --include=nginx \
         "$(. /etc/os-release && echo "$VERSION_CODENAME")" "$place/base" "${MIRROR:-$(debian_archive)}" >"$place/base.log"
+    # The wheels are downloaded for the Python of .venv, so the base must have that version too.
+    python=$(sh contrib/python.sh "$(cat .python-version)")
+    cp -a --parents "$python" "$place/base"
+    ln -s "$python/bin/python3" "$place/base/usr/local/bin/python3"
     tar -C "$place/base" --exclude='*.deb' -c . | podman import --quiet - localhost/certmesh-base
     rm -rf --one-file-system "$place/base"
 fi
@@ -50,7 +53,7 @@ stand_in() {
 }
 stand_in nginx:stable "STOPSIGNAL SIGQUIT"
 stand_in caddy:2 "COPY caddy /usr/bin/" "ENV XDG_CONFIG_HOME=/config XDG_DATA_HOME=/data"
-stand_in python:3.13-slim "ENV PIP_NO_INDEX=1 PIP_FIND_LINKS=/source/dist/wheels"
+stand_in python:3.15-slim "ENV PIP_NO_INDEX=1 PIP_FIND_LINKS=/source/dist/wheels"
 
 sh contrib/container/requirements.sh >"$place/requirements.txt"
 .venv/bin/python -m pip download --quiet --require-hashes --no-deps -r "$place/requirements.txt" -d dist/wheels

@@ -27,6 +27,7 @@ UNUSED_STDLIB = shutil.ignore_patterns(
     *("site-packages", "__pycache__", "config-3*", "ensurepip", "venv", "idlelib", "turtle*"),
     *("pydoc_data", "test", "_test*", "_ctypes_test*", "xx*", "_xx*", "*.orig", "*_conda_*"),
     *("tkinter", "_tkinter*", "curses", "_curses*", "readline.*.so", "_uuid*"),
+    *("_zstd*", "_remote_debugging*", "profiling"),
 )
 HOST_LIBRARIES = re.compile(r"(ld-linux.*|lib(c|m|z|dl|rt|util|pthread|resolv|gcc_s|stdc\+\+))\.so")
 SYMBOL_VERSIONS_MAX = {

@@ -229,4 +229,4 @@ def test_bootstrap_with_old_python_exits_69_and_names_required_version(home: Pat
     python.chmod(0o755)
     done = _run_bootstrap_script(home, python)
     assert done.returncode == 69
-    assert "3.11" in done.stderr
+    assert (ROOT / ".python-version").read_text().strip() in done.stderr

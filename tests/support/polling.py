@@ -5,11 +5,9 @@ import socket
 import threading
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 from broker.common.clock import boottime_ms
 
-T = TypeVar("T")
 TIME_SCALE = float(os.environ.get("TEST_TIME_SCALE", "1"))
 """The factor for the limit of `eventually`, for `PATIENCE_S` and for each test's timeout."""
 WITHIN_S = 30
@@ -24,7 +22,7 @@ POLL_S_MAX = 2.0
 """The longest poll interval. Expensive probes back off so as not to starve the code under test."""
 
 
-def eventually(probe: Callable[[], T], within_s: float = WITHIN_S) -> T:
+def eventually[T](probe: Callable[[], T], within_s: float = WITHIN_S) -> T:
     """Poll `probe` and return its first truthy result.
 
     An `AssertionError` from the probe counts as "not yet". The last one is shown on timeout.

@@ -29,7 +29,7 @@ def reserve_ports(count: int = 10) -> int:
 def _try_to_lock(ports: range) -> bool:
     try:
         fcntl.lockf(_open_lock_file(), fcntl.LOCK_EX | fcntl.LOCK_NB, len(ports), ports.start)
-    except (BlockingIOError, PermissionError):
+    except BlockingIOError, PermissionError:
         return False
     return True
 

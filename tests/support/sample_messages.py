@@ -5,7 +5,7 @@ A new message needs no change here unless it uses a field type that no other mes
 
 import functools
 from collections.abc import Callable
-from typing import Any, TypeVar, get_args
+from typing import Any, get_args
 
 import msgspec
 from hypothesis import strategies as st
@@ -22,7 +22,6 @@ FACTS: tuple[type[msgspec.Struct], ...] = get_args(AnyFact)
 WORK_ITEMS: tuple[type[msgspec.Struct], ...] = get_args(WorkItem)
 WORK_RESULTS: tuple[type[msgspec.Struct], ...] = get_args(WorkResult)
 
-S = TypeVar("S", bound=msgspec.Struct)
 _INT64_MAX = 2**63 - 1
 
 
@@ -33,7 +32,7 @@ def get_wire_tag(kind: type[msgspec.Struct]) -> str:
     return tag
 
 
-def make_sample_message(kind: type[S]) -> S:
+def make_sample_message[S: msgspec.Struct](kind: type[S]) -> S:
     """Return one fixed instance of `kind` with every field filled, optional ones too."""
     return kind(
         **{
@@ -43,7 +42,7 @@ def make_sample_message(kind: type[S]) -> S:
     )
 
 
-def make_message_strategy(kind: type[S]) -> st.SearchStrategy[S]:
+def make_message_strategy[S: msgspec.Struct](kind: type[S]) -> st.SearchStrategy[S]:
     """Return a strategy for instances of `kind` within the bounds of its annotations."""
     return st.builds(
         kind,

@@ -11,7 +11,7 @@ import secrets
 import threading
 from collections.abc import Callable, Mapping
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 import zmq
 
@@ -40,7 +40,6 @@ from broker.wire.processes.watchdog import OverdueProcessesView, ReportProcesses
 from tests.support.polling import PATIENCE_S, eventually
 
 Respond = Callable[[Any], Reply | None]
-Q = TypeVar("Q", bound=Request)
 
 
 def make_unenrolled_node_view(host: str = "stub", **changes: Any) -> NodeView:
@@ -150,7 +149,7 @@ class StubBroker:
 
         eventually(publish_and_check)
 
-    def received_requests(self, kind: type[Q]) -> list[Q]:
+    def received_requests[Q: Request](self, kind: type[Q]) -> list[Q]:
         """Return the requests of one kind in order, with the repeats of unanswered ones."""
         return [call.request for call in list(self.calls) if isinstance(call.request, kind)]
 
@@ -171,9 +170,9 @@ class StubBroker:
 
     def _run_iteration(
         self,
-        control: "zmq.Socket[bytes]",
-        ordinary: "zmq.Socket[bytes]",
-        events: "zmq.Socket[bytes]",
+        control: zmq.Socket[bytes],
+        ordinary: zmq.Socket[bytes],
+        events: zmq.Socket[bytes],
     ) -> None:
         while not self._outbox.empty():
             events.send_multipart(self._outbox.get())
@@ -185,7 +184,7 @@ class StubBroker:
             while socket.poll(0):
                 self._handle_one_request(channel, socket)
 
-    def _handle_one_request(self, channel: str, socket: "zmq.Socket[bytes]") -> None:
+    def _handle_one_request(self, channel: str, socket: zmq.Socket[bytes]) -> None:
         identity, *frames = socket.recv_multipart()
         if self.silent:
             return

@@ -165,7 +165,7 @@ def get_sanitized_user_agent(request: HTTPRequest) -> str:
 def _parse_payload_as_jws(payload: bytes) -> jws.ParsedJWS:
     try:
         return _parse_nested_jws(msgspec.json.decode(payload), "payload")
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ValueError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ValueError:
         raise make_malformed_error("the payload is not a JWS") from None
 
 

@@ -6,7 +6,6 @@ or certificate, and at worst leaves an unused order.
 """
 
 import asyncio
-from typing import TypeVar
 
 from broker.common import errors
 from broker.common.clock import boottime_ms
@@ -33,8 +32,6 @@ TRANSIENT_ERRORS = frozenset(
 )
 """Transient errors during a change of primary, which are retried."""
 
-R = TypeVar("R", bound=Reply)
-
 
 class PrimaryClient:
     """Sends requests to the local broker, or relays them to the primary on a standby."""
@@ -46,7 +43,7 @@ class PrimaryClient:
         self._relay = relay
         self._hold_ms = hold_ms
 
-    async def request(self, request: ACMERequest, reply_type: type[R]) -> R:
+    async def request[R: Reply](self, request: ACMERequest, reply_type: type[R]) -> R:
         """Return the primary's reply, retrying transient errors.
 
         Raises:
@@ -69,7 +66,9 @@ class PrimaryClient:
                     raise
             await asyncio.sleep(RETRY_DELAY_S)
 
-    async def _send_locally_or_relay(self, request: ACMERequest, reply_type: type[R]) -> R:
+    async def _send_locally_or_relay[R: Reply](
+        self, request: ACMERequest, reply_type: type[R]
+    ) -> R:
         try:
             return await self._broker.ask(request, reply_type, timeout_ms=REQUEST_TIMEOUT_MS)
         except errors.NotPrimaryError:

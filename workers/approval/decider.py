@@ -22,7 +22,7 @@ class ApprovalDecider(Protocol):
     if the request was reassigned to another worker.
     """
 
-    def decide(self, item: RequestApproval, waiter: "Waiter") -> ApprovalResult | None:
+    def decide(self, item: RequestApproval, waiter: Waiter) -> ApprovalResult | None:
         """Return the decision on a join request, or None to hand it back undecided."""
         ...
 
@@ -30,7 +30,7 @@ class ApprovalDecider(Protocol):
 class DenyAllDecider:
     """Denies and logs every request. The safe default when no operator can be prompted."""
 
-    def decide(self, item: RequestApproval, waiter: "Waiter") -> ApprovalResult | None:
+    def decide(self, item: RequestApproval, waiter: Waiter) -> ApprovalResult | None:
         del waiter
         log(EventName.APPROVAL_DENIED, level="warning", host=item.host, reason=AUTO_DENY_REASON)
         return make_denial(AUTO_DENY_REASON)
@@ -39,7 +39,7 @@ class DenyAllDecider:
 class LeavePendingDecider:
     """Leaves each request pending, for `certmesh approval` or the dashboard to decide."""
 
-    def decide(self, item: RequestApproval, waiter: "Waiter") -> ApprovalResult | None:
+    def decide(self, item: RequestApproval, waiter: Waiter) -> ApprovalResult | None:
         del waiter
         log(EventName.APPROVAL_DEFERRED, host=item.host, approval_id=item.approval_id)
         return make_leave_pending_result()

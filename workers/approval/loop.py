@@ -118,6 +118,6 @@ class ApprovalLoop:
         except ForbiddenError:
             self._may_list = False
             return ""
-        except (NoMeshError, NotPrimaryError):
+        except NoMeshError, NotPrimaryError:
             return "idle (only the primary handles approvals)"
         return prompt_rules.describe_pending_count(len(view.approvals))

@@ -32,7 +32,7 @@ class PromptDecider:
         self._operator = operator
         self._timeout = timeout
 
-    def decide(self, item: RequestApproval, waiter: "Waiter") -> ApprovalResult | None:
+    def decide(self, item: RequestApproval, waiter: Waiter) -> ApprovalResult | None:
         """Return the operator's decision, a denial, or None if the process is stopping."""
         try:
             terminal = self._open_terminal()
@@ -67,7 +67,7 @@ class PromptDecider:
         )
 
     def _wait_for_answer(
-        self, terminal: Terminal, waiter: "Waiter", method: str
+        self, terminal: Terminal, waiter: Waiter, method: str
     ) -> ApprovalResult | None:
         deadline_ms = boottime_ms() + self._timeout.ms
         while (left_ms := deadline_ms - boottime_ms()) > 0:

@@ -30,7 +30,7 @@ from workers.shared.peers.abortable_sockets import OpenSockets
 
 def post_webhook_request(
     waiter: threaded_calls.Waiter,
-    config: "WebhookConfig",
+    config: WebhookConfig,
     request: webhook_protocol.SignedRequest,
     timeout_ms: int,
 ) -> external_post.ExternalResponse:

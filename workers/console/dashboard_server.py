@@ -50,7 +50,7 @@ class DashboardServer:
         broker: BrokerRequester,
         limits: HTTPServerLimits,
         api: RouteTable,
-        build: Callable[[], "DashboardSite"],
+        build: Callable[[], DashboardSite],
         name: str = "dashboard",
     ) -> None:
         if address:
@@ -88,7 +88,7 @@ class DashboardServer:
         broker: BrokerRequester,
         limits: HTTPServerLimits,
         api: RouteTable,
-        build: Callable[[], "DashboardSite"],
+        build: Callable[[], DashboardSite],
     ) -> Callable[[web.BaseRequest], RequestDispatcher]:
         """Load the site and return a function that routes each request to the pages or the API."""
         site = build()

@@ -7,7 +7,6 @@ again under a new ID. If the request may have arrived and its reply did not, the
 
 import asyncio
 import contextlib
-from typing import TypeVar
 
 from broker.client import protocol
 from broker.common import errors
@@ -61,8 +60,6 @@ _REFUSALS = (
 )
 """Besides `not_primary`, the errors with which the primary declines to handle a request."""
 
-R = TypeVar("R", bound=Reply)
-
 
 class _NotForwardedError(Exception):
     """An attempt to forward a request had no effect.
@@ -109,7 +106,7 @@ class ForwardingClient:
             self._relay.close()
             self._relay = None
 
-    async def ask(
+    async def ask[R: Reply](
         self,
         request: Request,
         kind: type[R],
@@ -154,7 +151,9 @@ class ForwardingClient:
                 )
             await asyncio.sleep(RETRY_DELAY_S)
 
-    async def _forward(self, call: RequestEnvelope, kind: type[R], *, keep_reply: bool) -> R:
+    async def _forward[R: Reply](
+        self, call: RequestEnvelope, kind: type[R], *, keep_reply: bool
+    ) -> R:
         """Make one attempt. A `MeshError` is the primary's answer to the request itself."""
         envelope = codec.encode_forwarded(call)
         if len(envelope) > wire.ENVELOPE_BYTES_MAX:
@@ -197,7 +196,7 @@ class ForwardingClient:
             raise _PrimaryUnreachableError(error.detail) from None
         try:
             return await self._relay.call(primary, mesh_routes.FORWARD, body, timeout_ms / 1000)
-        except (errors.NotFoundError, errors.UnknownKindError):
+        except errors.NotFoundError, errors.UnknownKindError:
             raise _NotForwardedError(
                 f"{primary.host} runs an older certmesh release; upgrade it first if that release "
                 "lacks this command"

@@ -8,6 +8,7 @@ import platform
 import ssl
 from collections.abc import Iterable, Iterator
 from itertools import accumulate
+from typing import override
 
 from prometheus_client import generate_latest
 from prometheus_client.core import (
@@ -19,7 +20,6 @@ from prometheus_client.core import (
     Metric as Family,
 )
 from prometheus_client.registry import Collector
-from typing_extensions import override
 
 from broker.common.runtime.version import get_installed_version
 from broker.wire.codec import WIRE_VERSION

@@ -143,7 +143,7 @@ class ConsoleService:
     def _create_dashboard_server(
         self, address: str, sessions: SessionStore, name: str
     ) -> DashboardServer:
-        def load_site() -> "DashboardSite":
+        def load_site() -> DashboardSite:
             from workers.console.site.service import DashboardSite  # noqa: PLC0415 (lazy import)
 
             api = self._api.routes
@@ -179,14 +179,14 @@ class ConsoleService:
                 return
             await asyncio.sleep(SESSION_REPORT_S)
 
-    def _load_links(self) -> "PhoneLinks":
+    def _load_links(self) -> PhoneLinks:
         if self._links is None:
             from workers.console.phone_links.server import PhoneLinks  # noqa: PLC0415 (lazy import)
 
             self._links = PhoneLinks(self._settings, self._paths, self._broker)
         return self._links
 
-    def _load_https_dashboard(self) -> "HTTPSDashboard":
+    def _load_https_dashboard(self) -> HTTPSDashboard:
         if self._https is None:
             from workers.console.https_dashboard import HTTPSDashboard  # noqa: PLC0415 (lazy import)
 

@@ -1,7 +1,6 @@
 """The API routes with which any node asks the primary about its own services."""
 
 from contextlib import closing
-from typing import TypeVar
 
 from broker.common.errors import ConflictError, NotFoundError
 from broker.common.runtime.paths import Paths
@@ -16,12 +15,10 @@ from workers.shared.httpserver import routes
 from workers.shared.peers.primary_relay import PrimaryRelay
 
 TIMEOUT_S = 5.0
-B = TypeVar("B", bound=Body)
-R = TypeVar("R", bound=Reply)
 
 
 def build_service_routes(paths: Paths) -> tuple[routes.Route, ...]:
-    async def ask_primary(
+    async def ask_primary[B: Body, R: Reply](
         broker: routes.BrokerRequester, route: NodeRoute[B, R], body: B, action: str, **path: str
     ) -> routes.HTTPResponse:
         assert route.request is not None

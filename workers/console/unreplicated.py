@@ -7,9 +7,9 @@ the CLI prints, and stays on the dashboard's pages until a standby has caught up
 import asyncio
 import contextlib
 from contextvars import ContextVar
+from typing import override
 
 from msgspec.structs import replace
-from typing_extensions import override
 
 from broker.common.errors import MeshError
 from broker.wire.base import Request

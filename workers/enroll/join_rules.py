@@ -141,7 +141,7 @@ class JoinTarget(msgspec.Struct, frozen=True):
     pattern: str = ""
     standbys: tuple[InviteEndpoint, ...] = ()
 
-    def list_candidates(self) -> list["JoinTarget"]:
+    def list_candidates(self) -> list[JoinTarget]:
         """Return this target, followed by one for each standby."""
         others = (
             replace(

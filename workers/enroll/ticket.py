@@ -21,7 +21,7 @@ class TicketFile:
         """Return the ticket, or None if it is missing or corrupt (the join then restarts)."""
         try:
             return decode_json(self._path.read_bytes(), SavedJoinState)
-        except (OSError, MalformedMessageError):
+        except OSError, MalformedMessageError:
             return None
 
     def save(self, ticket: SavedJoinState) -> None:

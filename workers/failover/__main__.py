@@ -21,7 +21,7 @@ def main(settings: Settings, paths: Paths) -> int:
     """Run the failover loop, and withdraw the mDNS announcement on exit."""
     setup_logs(settings, FailoverLoop.service.value)
 
-    def open_backend(on_change: Callable[[], None]) -> "ZeroconfBackend":
+    def open_backend(on_change: Callable[[], None]) -> ZeroconfBackend:
         from workers.failover.mdns import ZeroconfBackend  # noqa: PLC0415 (saves 5 MB when mDNS is disabled)
 
         return ZeroconfBackend(settings.discovery, on_change)

@@ -39,7 +39,7 @@ class MDNSThread:
 
     def __init__(
         self,
-        open_backend: Callable[[Callable[[], None]], "MDNSBackend"],
+        open_backend: Callable[[Callable[[], None]], MDNSBackend],
         lease_ms: int,
         backoff_ms: int = BACKOFF_MS_MIN,
     ) -> None:
@@ -135,7 +135,7 @@ class MDNSThread:
         self._publish_or_withdraw_announcement(self._backend, now)
         self._process_service_changes(self._backend)
 
-    def _have_local_addresses_changed(self, backend: "MDNSBackend", now: Millis) -> bool:
+    def _have_local_addresses_changed(self, backend: MDNSBackend, now: Millis) -> bool:
         """Return whether this machine's addresses changed.
 
         The check takes about 1 ms, so it is rate limited.
@@ -145,7 +145,7 @@ class MDNSThread:
         self._address_check_at_ms = Millis(now + ADDRESS_CHECK_INTERVAL_MS)
         return backend.have_addresses_changed()
 
-    def _publish_or_withdraw_announcement(self, backend: "MDNSBackend", now: Millis) -> None:
+    def _publish_or_withdraw_announcement(self, backend: MDNSBackend, now: Millis) -> None:
         with self._lock:
             lease_expired = now >= self._lease_expires_ms
             desired = None if lease_expired else self._desired
@@ -163,7 +163,7 @@ class MDNSThread:
             self._refresh_at_ms = Millis(now + REFRESH_MS)
             backend.reannounce()
 
-    def _process_service_changes(self, backend: "MDNSBackend") -> None:
+    def _process_service_changes(self, backend: MDNSBackend) -> None:
         for _ in range(RESOLVES_PER_STEP):
             change = backend.pop_service_change()
             if change is None:
@@ -214,7 +214,7 @@ class MDNSThread:
             log(EventName.PRIMARY_WITHDRAWN, reason=reason)
 
 
-def _try_resolve_service(backend: "MDNSBackend", name: str) -> DiscoveredMDNSService | None:
+def _try_resolve_service(backend: MDNSBackend, name: str) -> DiscoveredMDNSService | None:
     """Resolve a service name. Return None if a malformed record makes zeroconf raise."""
     try:
         return backend.resolve(name)

@@ -45,7 +45,7 @@ def read_from_certificate(der: bytes, decoded: dict[str, Any], address: str) -> 
         serial = int(decoded["serialNumber"], 16)
         not_after = decoded["notAfter"]
         until = UnixSeconds(ssl.cert_time_to_seconds(not_after))
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         raise NotAMemberError("cannot parse the client certificate") from None
     if serial <= 0:
         raise NotAMemberError("the client certificate's serial number is not positive")

@@ -149,7 +149,7 @@ class HeartbeatLoop:
         waiter: InterruptibleWait,
         targets: tuple[NodeEndpoint, ...],
         plan: roster.HeartbeatPlan,
-    ) -> "HeartbeatResponses":
+    ) -> HeartbeatResponses:
         """Send the heartbeat to all targets and handle each response as it arrives."""
         replies = HeartbeatResponses()
         handled: set[NodeEndpoint] = set()
@@ -191,7 +191,7 @@ class HeartbeatLoop:
     def _handle_response(
         self,
         ctx: WorkerContext,
-        replies: "HeartbeatResponses",
+        replies: HeartbeatResponses,
         host: str,
         answer: roster.HeartbeatAnswer | Exception,
         address: str,

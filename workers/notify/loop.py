@@ -90,7 +90,7 @@ class NotifyLoop:
         errors = "; ".join(f"{name}: {reason}" for name, reason in failing)
         return IterationResult(next_in_ms=min(next_ms, PERIOD_MS), error=errors)
 
-    def _send_due_notifications(self, ctx: WorkerContext, calls: "ThreadedCalls[int, str]") -> int:
+    def _send_due_notifications(self, ctx: WorkerContext, calls: ThreadedCalls[int, str]) -> int:
         """Keep one send in progress per target. Return the delay until the next iteration."""
         attempts: dict[int, SendAttempt] = {}
         while True:
@@ -169,7 +169,7 @@ class NotifyLoop:
         self._targets = self._notify.targets | named
         return notify, lent.files
 
-    def _start_unless_paused(self, calls: "ThreadedCalls[int, str]", attempt: SendAttempt) -> None:
+    def _start_unless_paused(self, calls: ThreadedCalls[int, str], attempt: SendAttempt) -> None:
         from workers.shared.peers.abortable_sockets import OpenSockets  # noqa: PLC0415 (HTTP and TLS cost 12 MB)
 
         if attempt.started or boottime_ms() < self._next_send_ms.get(attempt.target, 0):
@@ -242,7 +242,7 @@ def _to_notification_result(target: str, answer: str | Exception) -> wire.Notifi
 
 def _load_senders(
     notify: NotifySettings, paths: Paths, shared_files: dict[str, bytes], outbound: OutboundSettings
-) -> "dict[str, Sender]":
+) -> dict[str, Sender]:
     from workers.notify.targets import build_senders  # noqa: PLC0415 (costs 12 MB, so loaded on first use)
 
     return build_senders(notify, paths, shared_files, outbound)

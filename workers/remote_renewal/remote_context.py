@@ -4,8 +4,6 @@ Both brokers need heartbeats while the worker waits for members. Otherwise the l
 the process as hung, and the primary's broker reclaims its leases.
 """
 
-from typing import TypeVar
-
 from broker.client import BrokerClient
 from broker.client.protocol import REQUEST_TIMEOUT_MS, default_heartbeat_deadline_ms
 from broker.common.clock import boottime_ms
@@ -13,8 +11,6 @@ from broker.common.units import Millis
 from broker.wire.base import Reply, Request
 from broker.wire.processes.liveness import SILENCE_MS_MAX, WorkerHeartbeat
 from workers.shared.loop import WorkerContext
-
-R = TypeVar("R", bound=Reply)
 
 
 class RemoteWorkerContext:
@@ -26,7 +22,7 @@ class RemoteWorkerContext:
         self._progress = 0
         self._next_heartbeat_ms = Millis(0)
 
-    def ask(self, request: Request, kind: type[R], /) -> R:
+    def ask[R: Reply](self, request: Request, kind: type[R], /) -> R:
         """Send a request to the primary and return its reply.
 
         The call may be slow, so a heartbeat goes to the local broker first.

@@ -22,11 +22,10 @@ import zlib
 from collections import deque
 from collections.abc import Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 import msgspec
 from msgspec.structs import replace
-from typing_extensions import override
 
 from broker.common.clock import boottime_ms, wall_clock_s
 from broker.common.deploy.service import ServiceDescription

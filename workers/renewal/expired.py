@@ -9,7 +9,6 @@ its own name in this mesh.
 
 from collections.abc import Callable
 from functools import partial
-from typing import TypeVar
 
 import msgspec
 from cryptography import x509
@@ -59,7 +58,6 @@ INCONCLUSIVE_CODES = frozenset(
 Nodes that run an older release return `not_found`.
 """
 
-R = TypeVar("R")
 RenewOverMTLS = Callable[[NodeEndpoint, RenewCertificateBody], RenewalAnswer]
 
 

@@ -179,7 +179,7 @@ def build_hook_process_environment(
     return {**_get_inherited_environment(COMMON_VARIABLES), **user_variables, **environment}
 
 
-def _spawn_hook(command: HookCommand, environment: Mapping[str, str]) -> "subprocess.Popen[bytes]":
+def _spawn_hook(command: HookCommand, environment: Mapping[str, str]) -> subprocess.Popen[bytes]:
     return subprocess.Popen(  # noqa: S603 (argv comes from the operator's settings; no shell)
         command.argv,
         stdin=subprocess.DEVNULL,
@@ -268,7 +268,7 @@ def _make_preexec_fn(*, confined: bool) -> Callable[[], None]:
 
 
 @contextlib.contextmanager
-def _kill_and_reap_on_exit(child: "subprocess.Popen[bytes]") -> Iterator[None]:
+def _kill_and_reap_on_exit(child: subprocess.Popen[bytes]) -> Iterator[None]:
     """Kill and reap the child and close its pipe on exit, even after an exception."""
     try:
         yield
@@ -283,7 +283,7 @@ def _kill_and_reap_on_exit(child: "subprocess.Popen[bytes]") -> Iterator[None]:
 class _OutputTailBuffer:
     """Keeps the last `OUTPUT_BYTES_KEPT` bytes of a child's output."""
 
-    def __init__(self, child: "subprocess.Popen[bytes]") -> None:
+    def __init__(self, child: subprocess.Popen[bytes]) -> None:
         assert child.stdout is not None
         self._descriptor: int | None = child.stdout.fileno()
         os.set_blocking(self._descriptor, False)
@@ -308,7 +308,7 @@ class _OutputTailBuffer:
 
 
 def _wait_for_hook_process_exit(
-    child: "subprocess.Popen[bytes]",
+    child: subprocess.Popen[bytes],
     tail: _OutputTailBuffer,
     deadline_ms: Millis,
     waiter: HookProcessWaiter,
@@ -337,14 +337,14 @@ def _wait_for_hook_process_exit(
         return True
 
 
-def _has_exited(child: "subprocess.Popen[bytes]") -> bool:
+def _has_exited(child: subprocess.Popen[bytes]) -> bool:
     # WNOWAIT leaves the zombie, so the process group ID is not reused before the group is killed.
     flags = os.WEXITED | os.WNOHANG | os.WNOWAIT
     return os.waitid(os.P_PID, child.pid, flags) is not None
 
 
 def _terminate_hook_processes(
-    child: "subprocess.Popen[bytes]",
+    child: subprocess.Popen[bytes],
     tail: _OutputTailBuffer,
     waiter: HookProcessWaiter,
     subreaper: Subreaper,
@@ -358,6 +358,6 @@ def _terminate_hook_processes(
         waiter.wait(wait_ms)
 
 
-def _signal_process_group(child: "subprocess.Popen[bytes]", signum: signal.Signals) -> None:
+def _signal_process_group(child: subprocess.Popen[bytes], signum: signal.Signals) -> None:
     with contextlib.suppress(ProcessLookupError):
         os.killpg(child.pid, signum)

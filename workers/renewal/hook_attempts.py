@@ -104,7 +104,7 @@ class HookAttemptStore:
     def _read_all_attempts(self) -> tuple[HookAttempt, ...]:
         try:
             return decode_json(self._path.read_bytes(), HookAttemptsFile).begun
-        except (OSError, MalformedMessageError):
+        except OSError, MalformedMessageError:
             return ()
 
 

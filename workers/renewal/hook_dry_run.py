@@ -38,7 +38,7 @@ def dry_run_hook(settings: Settings, paths: Paths, name: str) -> int:
     run = hooks.run_single_hook(command, environment)
     try:
         process_environment = build_hook_process_environment(command, environment)
-    except (LookupError, PermissionError):
+    except LookupError, PermissionError:
         process_environment = {}  # the hook could not start either, and `run` contains the reason
     trial = HookTestResult(
         **msgspec.structs.asdict(run), user=command.user, environment=process_environment

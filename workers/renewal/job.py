@@ -20,7 +20,7 @@ from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
 from broker.common.runtime.main import has_once_flag
 from broker.common.units import DAY_S
-from broker.wire.base import Ack, copy_fields
+from broker.wire.base import Ack, Body, Reply, copy_fields
 from broker.wire.certificates.deployments import ServiceRenewals
 from broker.wire.certificates.guests import IssueServiceCertificate, RenewServiceBody
 from broker.wire.certificates.service_page import ServiceRenewalsView, TakeServiceRenewals
@@ -37,7 +37,7 @@ from broker.wire.people.ssh_trust import UNCHECKED
 from broker.wire.processes import work as wire
 from broker.wire.reasons import Reason
 from broker.wire.routes import mesh_routes
-from broker.wire.routes.declaration import B, NodeRoute, R
+from broker.wire.routes.declaration import NodeRoute
 from workers.renewal import outcomes
 from workers.renewal.certificate_deployer import CertificateDeployer
 from workers.renewal.deployment import machine
@@ -418,7 +418,7 @@ class LocalRenewalRunner(msgspec.Struct):
             raise NotPrimaryError("the primary is not known")
         return mesh.primary
 
-    def _post_to_peer(
+    def _post_to_peer[B: Body | None, R: Reply](
         self, endpoint: NodeEndpoint, route: NodeRoute[B, R], body: B, **parameters: str
     ) -> R:
         timeout_s = self.call_ms / 1000

@@ -176,7 +176,7 @@ class RenewalLoop:
 
     def _get_local_renewal_runner(
         self, ctx: WorkerContext, membership: Membership
-    ) -> "LocalRenewalRunner":
+    ) -> LocalRenewalRunner:
         """Return the `LocalRenewalRunner` for this membership, creating it on first use."""
         if self._job is None:
             self._job = self._build(ctx, membership)
@@ -209,16 +209,16 @@ class RenewalLoop:
 
     def _get_local_runner_or_release_lease(
         self, ctx: WorkerContext, membership: Membership, lease: wire.Lease
-    ) -> "LocalRenewalRunner":
+    ) -> LocalRenewalRunner:
         """Return the `LocalRenewalRunner`. If it cannot be created, release the work lease."""
         try:
             return self._get_local_renewal_runner(ctx, membership)
-        except (WorkerShuttingDownError, OSError):
+        except WorkerShuttingDownError, OSError:
             ctx.ask(wire.ReleaseLease(lease.lease_id), Ack)
             raise
 
     def _get_push_renewal_runner(
-        self, ctx: WorkerContext, job: "LocalRenewalRunner"
+        self, ctx: WorkerContext, job: LocalRenewalRunner
     ) -> PushRenewalRunner:
         """Return the runner that renews other members, creating it on first use.
 
@@ -230,7 +230,7 @@ class RenewalLoop:
         return self._push_runner
 
     def _run_work_item_and_submit_result(
-        self, ctx: WorkerContext, job: "LocalRenewalRunner", lease: wire.Lease
+        self, ctx: WorkerContext, job: LocalRenewalRunner, lease: wire.Lease
     ) -> wire.WorkResult | None:
         """Run one item and complete its lease. Return None if the lease was released or lost."""
         try:
@@ -245,7 +245,7 @@ class RenewalLoop:
         return result
 
     def _run_work_item(
-        self, ctx: WorkerContext, job: "LocalRenewalRunner", lease: wire.Lease
+        self, ctx: WorkerContext, job: LocalRenewalRunner, lease: wire.Lease
     ) -> wire.WorkResult:
         try:
             if ctx.stopping():
@@ -270,7 +270,7 @@ class RenewalLoop:
         return result
 
 
-def _load_local_renewal_runner(ctx: WorkerContext, membership: Membership) -> "LocalRenewalRunner":
+def _load_local_renewal_runner(ctx: WorkerContext, membership: Membership) -> LocalRenewalRunner:
     from workers.renewal.job import build_local_renewal_runner  # noqa: PLC0415 (costs 8 MB; see the module docstring)
 
     return build_local_renewal_runner(ctx, membership)

@@ -221,7 +221,7 @@ def decide_deployment_outcome(
     return DeploymentOutcome("served" if is_served else "installed", remarks, roll_back=False)
 
 
-def can_roll_back_to(earlier: "LiveCertificate | None", attempts_ms: int, now: UnixSeconds) -> bool:
+def can_roll_back_to(earlier: LiveCertificate | None, attempts_ms: int, now: UnixSeconds) -> bool:
     """Return whether the previous certificate stays valid long enough to roll back to it.
 
     If it would expire before another attempt, the new certificate stays live even though its hooks

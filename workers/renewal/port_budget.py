@@ -20,7 +20,7 @@ CREDIT_MS = 30_000
 """A share may be this far ahead of its budget, which allows short bursts at a web server."""
 QUIET_SERVERS = ("postfix", "dovecot", "postgresql", "mariadb", "mosquitto")
 
-_shares: "weakref.WeakSet[PortBudgetShare]" = weakref.WeakSet()
+_shares: weakref.WeakSet[PortBudgetShare] = weakref.WeakSet()
 _lock = threading.Lock()
 
 

@@ -3,6 +3,7 @@
 It is separate from `post_restore` because importing HTTP and TLS costs an idle process 12 MB.
 """
 
+import msgspec
 from cryptography import x509
 
 from broker.common.errors import PeerUnreachableError
@@ -10,7 +11,6 @@ from broker.wire.base import Body
 from broker.wire.node import Membership, NodeEndpoint
 from workers.roster_sync.peer_calls import SHORT_TIMEOUT_MS
 from workers.shared.certificates.root import load_trusted_roots
-from workers.shared.peers.parallel_calls import A
 from workers.shared.peers.session import PinnedSession, build_https_urls, require_issued_to_member
 from workers.shared.peers.threaded_calls import ANSWER_BYTES_MAX
 
@@ -55,7 +55,7 @@ class SessionWithoutClientCertificate:
         if self._server_id:
             require_issued_to_member(x509.load_der_x509_certificate(der), self._server_id)
 
-    def call(
+    def call[A: msgspec.Struct](
         self,
         endpoint: NodeEndpoint,
         method: str,

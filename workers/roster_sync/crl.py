@@ -111,7 +111,7 @@ class CRLSyncTask:
             )
             self._failed = True
             self._retry_in_ms = RETRY_DELAY_MS
-        except (peer_calls.CallInterruptedError, MeshError):
+        except peer_calls.CallInterruptedError, MeshError:
             # Shutting down, or the local broker failed. The next iteration must check again.
             self._checked_at_ms = None
 

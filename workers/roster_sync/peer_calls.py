@@ -4,7 +4,6 @@ Peer failures are raised as `PeerCallError`. Errors of the local broker propagat
 """
 
 from collections.abc import Callable, Iterable
-from typing import TypeVar
 
 from broker.common.errors import PeerUnreachableError, RevokedError
 from broker.common.runtime.log_events import EventName
@@ -17,9 +16,6 @@ from workers.roster_sync.polling import PEER_DATA_ERRORS, describe_sync_error
 from workers.shared.log_dedup import LogDeduplicator
 from workers.shared.loop import InterruptibleWait, WorkerContext
 from workers.shared.peers.parallel_calls import ParallelPeerCaller, PeerSessionProtocol
-
-T = TypeVar("T")
-R = TypeVar("R", bound=Reply)
 
 SHORT_TIMEOUT_MS = 5_000
 """Timeout for a request that is answered immediately."""
@@ -69,7 +65,7 @@ class PeerCaller:
     def close_connections_except(self, sources: Iterable[NodeEndpoint]) -> None:
         self._fanout.close_idle_sessions_except({source.host for source in sources})
 
-    def call(
+    def call[T](
         self,
         ctx: WorkerContext | InterruptibleWait,
         source: NodeEndpoint,
@@ -113,7 +109,7 @@ class PeerCaller:
             log(EventName.ROSTER_SYNCED, source=source, detail="recovered")
 
 
-def submit_peer_data_to_broker(
+def submit_peer_data_to_broker[R: Reply](
     ctx: WorkerContext,
     source: NodeEndpoint,
     request: Request,

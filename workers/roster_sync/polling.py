@@ -127,7 +127,7 @@ class ReplicationPollState(msgspec.Struct, frozen=True):
 
     def advance(
         self, installed: JournalPageApplied, spent_ms: int
-    ) -> tuple["ReplicationPollState", int]:
+    ) -> tuple[ReplicationPollState, int]:
         """Return the next state and polling delay after an iteration that took `spent_ms`."""
         if installed.rows or installed.orphaned:
             return ReplicationPollState(pages=self.pages + 1), 0

@@ -27,7 +27,7 @@ from broker.common.runtime.signals import StopSignal
 from broker.common.settings.sections import Settings
 from broker.common.text import TEXT_LENGTH_MAX
 from broker.common.units import Millis, UnixSeconds, compute_backoff_ms
-from broker.wire.base import Event, Request
+from broker.wire.base import Event, Reply, Request
 from broker.wire.events import WorkAvailable
 from broker.wire.ids import Service
 from broker.wire.node import GetNode, NodeView
@@ -70,7 +70,7 @@ class Loop(Protocol):
     wake_events: tuple[type[Event], ...]
     period_ms: int
 
-    def run_iteration(self, ctx: "WorkerContext") -> IterationResult:
+    def run_iteration(self, ctx: WorkerContext) -> IterationResult:
         """Run one iteration. If it raises `MeshError`, it is retried with backoff."""
         ...
 
@@ -100,13 +100,13 @@ class WorkerContext:
         self._in_mesh_boot_id = ""
         self._extension_ms = 0
 
-    def ask(
+    def ask[R: Reply](
         self,
         request: Request,
-        kind: type[protocol.R],
+        kind: type[R],
         *,
         timeout_ms: int = protocol.REQUEST_TIMEOUT_MS,
-    ) -> protocol.R:
+    ) -> R:
         """Send a request and return the broker's reply.
 
         If the request may be slow, a worker heartbeat is sent first. Otherwise the request itself
@@ -158,7 +158,7 @@ class WorkerContext:
         """Return the boot ID of the broker that last responded, or "" if none has."""
         return self.client.welcome.broker_boot_id if self.client.welcome else ""
 
-    def wait(self, wait_ms: int, *descriptors: "int | zmq.Socket[bytes]") -> list[object]:
+    def wait(self, wait_ms: int, *descriptors: int | zmq.Socket[bytes]) -> list[object]:
         """Wait up to `wait_ms` while sending heartbeats, and return the readable descriptors.
 
         Returns early if a stop was requested, or if the broker has gone away or come back.
@@ -184,7 +184,7 @@ class WorkerContext:
                 return readable
 
     def _poll_descriptors(
-        self, wait_ms: int, descriptors: tuple["int | zmq.Socket[bytes]", ...]
+        self, wait_ms: int, descriptors: tuple[int | zmq.Socket[bytes], ...]
     ) -> list[object]:
         poller = zmq.Poller()
         sockets = self.client.descriptors()

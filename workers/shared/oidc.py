@@ -9,7 +9,7 @@ import contextlib
 import secrets
 from collections.abc import Callable
 from email.utils import parsedate_to_datetime
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import parse_qs, urlencode, urljoin, urlsplit
 
 import msgspec
@@ -41,8 +41,6 @@ BAD_REQUEST = 400
 NOT_FOUND = 404
 _CLIENT_ERRORS = frozenset({"invalid_client", "unauthorized_client"})
 _ISSUER_HINT = "check the issuer URL, and that the CA's machine can reach it"
-
-T = TypeVar("T")
 
 
 class _Metadata(msgspec.Struct, frozen=True):
@@ -76,7 +74,7 @@ class OIDCProvider:
         self._sockets = OpenSockets()
         self._date = ""
 
-    async def ask(self, call: Callable[["OIDCProvider"], T]) -> T:
+    async def ask[T](self, call: Callable[[OIDCProvider], T]) -> T:
         """Run `call` in a thread.
 
         Raises:
@@ -207,7 +205,7 @@ class OIDCProvider:
             refusal = msgspec.json.decode(answer.body, type=_TokenError)
         except PeerUnreachableError as error:  # only laptops have to reach it
             return error.detail
-        except (MalformedMessageError, ValueError, RecursionError, msgspec.MsgspecError):
+        except MalformedMessageError, ValueError, RecursionError, msgspec.MsgspecError:
             return "the provider's token endpoint does not answer as OAuth specifies"
         if refusal.error in _CLIENT_ERRORS or "client_secret" in refusal.error_description:
             raise ConflictError(
@@ -217,7 +215,7 @@ class OIDCProvider:
             )
         return ""
 
-    def _get_json(self, url: str, kind: type[T]) -> T:
+    def _get_json[T](self, url: str, kind: type[T]) -> T:
         try:
             answer = self._send(url)
             if answer.status != OK:

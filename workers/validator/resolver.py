@@ -82,7 +82,7 @@ class NameResolver(msgspec.Struct, frozen=True):
             answer = self._create_dns_resolver().resolve(
                 f"{name}.", record_type, search=False, lifetime=DNS_TIMEOUT_S
             )
-        except (dns.resolver.NXDOMAIN, dns.resolver.NoAnswer):
+        except dns.resolver.NXDOMAIN, dns.resolver.NoAnswer:
             return []
         except dns.resolver.NoNameservers:
             raise ChallengeError(
@@ -95,7 +95,7 @@ class NameResolver(msgspec.Struct, frozen=True):
             raise ChallengeError("dns", f"the DNS query for {name} failed ({error_type})") from None
         return list(answer)
 
-    def _create_dns_resolver(self) -> "Resolver":
+    def _create_dns_resolver(self) -> Resolver:
         from dns.resolver import Resolver  # noqa: PLC0415 (lazy import)
 
         resolver = Resolver(configure=not self.resolvers)
@@ -122,6 +122,6 @@ class NameResolver(msgspec.Struct, frozen=True):
 def _resolve_with_getaddrinfo(name: str) -> list[str]:
     try:
         entries = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return []
     return [str(entry[4][0]) for entry in entries]

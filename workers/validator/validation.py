@@ -12,7 +12,6 @@ from contextlib import closing
 from functools import cache
 from hashlib import sha256
 from ipaddress import ip_address
-from typing import TypeVar
 
 from cryptography import x509
 from cryptography.x509.oid import ObjectIdentifier
@@ -37,8 +36,6 @@ DIGEST_HEADER = bytes((0x04, 0x20))
 """DER header of a 32-byte OCTET STRING (RFC 8737, section 3)."""
 OK = 200
 REDIRECTS = frozenset({301, 302, 303, 307, 308})
-
-S = TypeVar("S")
 
 
 class SocketHandle:
@@ -104,7 +101,7 @@ class ValidationAttempt:
 
     def _fetch_challenge_response(
         self, hop: address_rules.RedirectHop, networks: Sequence[str]
-    ) -> tuple[str, "ChallengeResponse"]:
+    ) -> tuple[str, ChallengeResponse]:
         def read_response(sock: socket.socket, address: str) -> ChallengeResponse:
             if hop.scheme == "http":
                 return self._http_get(sock, hop, address)
@@ -115,7 +112,7 @@ class ValidationAttempt:
 
     def _http_get(
         self, sock: socket.socket, hop: address_rules.RedirectHop, address: str
-    ) -> "ChallengeResponse":
+    ) -> ChallengeResponse:
         sock.settimeout(self._get_remaining_time_s(address))
         connection = http.client.HTTPConnection(address, hop.port)
         connection.sock = sock
@@ -160,7 +157,7 @@ class ValidationAttempt:
         self._sockets.register(SocketHandle(tls_socket))
         return tls_socket
 
-    def _read_from_first_reachable_address(
+    def _read_from_first_reachable_address[S](
         self,
         name: str,
         port: int,
@@ -234,7 +231,7 @@ def _check_tls_alpn_certificate(der: bytes, item: ValidateChallenge) -> None:
         extensions = x509.load_der_x509_certificate(der).extensions
         names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         extension = extensions.get_extension_for_oid(ACME_IDENTIFIER)
-    except (ValueError, x509.ExtensionNotFound, x509.DuplicateExtension):
+    except ValueError, x509.ExtensionNotFound, x509.DuplicateExtension:
         raise address_rules.ChallengeError(
             "tls", "the certificate on port 443 is not a tls-alpn-01 challenge certificate"
         ) from None

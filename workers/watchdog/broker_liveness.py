@@ -47,7 +47,7 @@ class BrokerLiveness(msgspec.Struct, frozen=True):
         heard_ms: Millis | None,
         now_ms: Millis,
         activity: ProcessActivity | None = None,
-    ) -> "BrokerLiveness":
+    ) -> BrokerLiveness:
         """Return the updated state after one check.
 
         Args:

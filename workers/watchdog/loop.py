@@ -8,7 +8,6 @@ import contextlib
 import os
 import signal
 from collections.abc import Callable, Mapping
-from typing import TypeVar
 
 import msgspec
 import zmq
@@ -42,8 +41,6 @@ from workers.watchdog.exit_watcher import ProcessExitWatcher
 from workers.watchdog.restart_counts import RestartCountStore
 from workers.watchdog.supervisord_event_listener import EventListener
 from workers.watchdog.supervisord_wakeup import SupervisorWakeupThread
-
-T = TypeVar("T")
 
 CHECK_INTERVAL_MS = 1000
 """Interval between reads of the process table while the watchdog is busy."""
@@ -107,7 +104,7 @@ class Watchdog:
         self._dead_after_ms = dead_after_ms
         self.state = WatchdogState(*self._counts.load())
 
-    def descriptors(self) -> tuple["zmq.Socket[bytes]", ...]:
+    def descriptors(self) -> tuple[zmq.Socket[bytes], ...]:
         """Return the broker sockets to poll."""
         return self._client.descriptors()
 
@@ -271,7 +268,7 @@ class Watchdog:
         log(EventName.SUPERVISOR_STATE_CHANGED, program=row.program, state="FATAL", start=attempts)
         self._call_supervisord_and_log_errors(self._supervisor.start, row)
 
-    def _call_supervisord_and_log_errors(self, action: Callable[[T], None], target: T) -> None:
+    def _call_supervisord_and_log_errors[T](self, action: Callable[[T], None], target: T) -> None:
         try:
             action(target)
         except MeshError as error:

@@ -64,7 +64,7 @@ class ProcessInstance(msgspec.Struct, frozen=True):
     restarts: int = 0
     since_ms: Millis = BOOT
 
-    def observe(self, pid: int, now_ms: Millis = BOOT) -> "ProcessInstance":
+    def observe(self, pid: int, now_ms: Millis = BOOT) -> ProcessInstance:
         """Return the updated record after seeing `pid` in the table. A new PID is a restart."""
         if pid in (0, self.pid):
             return self
@@ -151,7 +151,7 @@ class StepDownOnShutdownRequest(msgspec.Struct, frozen=True):
     until_ms: Millis | None = None
     is_sent: bool = False
 
-    def begin(self, now_ms: Millis) -> "StepDownOnShutdownRequest":
+    def begin(self, now_ms: Millis) -> StepDownOnShutdownRequest:
         """Start the deadline for the request. Calling this again has no effect."""
         return (
             self
@@ -163,7 +163,7 @@ class StepDownOnShutdownRequest(msgspec.Struct, frozen=True):
         """Return how much longer to try, or 0 if there is nothing to send."""
         return 0 if self.until_ms is None or self.is_sent else max(0, self.until_ms - now_ms)
 
-    def mark_sent(self) -> "StepDownOnShutdownRequest":
+    def mark_sent(self) -> StepDownOnShutdownRequest:
         return replace(self, is_sent=True)
 
 

@@ -10,7 +10,7 @@ import socket
 import threading
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar, cast
+from typing import cast
 from urllib.parse import quote
 
 import msgspec
@@ -20,6 +20,7 @@ from broker.cli.terminal.progress import show_progress
 from broker.common import errors
 from broker.common.clock import boottime_ms
 from broker.wire import api, reasons, released_wording
+from broker.wire.base import Reply
 from broker.wire.mesh_api import ProblemDocument
 from broker.wire.monitoring.problems import WARNING_HEADER
 from broker.wire.people.operator_names import OPERATOR_HEADER, validate_operator_name
@@ -35,8 +36,6 @@ RESTART_DELAYS_S = (0.05,) * 60
 PRIMARY_POLL_INTERVAL_S = 0.5
 ELECTION_SETTLE_MS = 15_000
 """Extra wait while a returning primary polls its peers; see `primary_recheck_timeout_ms`."""
-
-R = TypeVar("R", bound=msgspec.Struct)
 
 
 class ConnectionClosedError(errors.UnavailableError):
@@ -83,7 +82,7 @@ class APIClient:
         while True:
             try:
                 return connect_unix_socket(self._path, timeout_s)
-            except (FileNotFoundError, ConnectionRefusedError):
+            except FileNotFoundError, ConnectionRefusedError:
                 if not (self._is_supervised() and (pause_s := next(self._restart_delays_s, 0))):
                     raise
             threading.Event().wait(pause_s)
@@ -106,7 +105,7 @@ class APIClient:
         """The `curl` arguments that reach this API, up to the start of the URL path."""
         return f"--unix-socket {shlex.quote(str(self._path))} http://localhost"
 
-    def call(self, request: api.APIRequest[api.R]) -> api.R:
+    def call[R: Reply](self, request: api.APIRequest[R]) -> R:
         """Send a request to the endpoint that it declares. Raises the same errors as `request`."""
         endpoint = api.find_endpoint(request)
         segments = {
@@ -115,15 +114,17 @@ class APIClient:
         }
         path = endpoint.path.format_map(segments)
         body = endpoint.build_body(request)
-        return cast("api.R", self.request(endpoint.method, path, endpoint.reply, body))
+        return cast("R", self.request(endpoint.method, path, endpoint.reply, body))
 
-    def get(self, path: str, response_type: type[R]) -> R:
+    def get[R: msgspec.Struct](self, path: str, response_type: type[R]) -> R:
         return self.request("GET", path, response_type)
 
-    def post(self, path: str, response_type: type[R], body: msgspec.Struct | None = None) -> R:
+    def post[R: msgspec.Struct](
+        self, path: str, response_type: type[R], body: msgspec.Struct | None = None
+    ) -> R:
         return self.request("POST", path, response_type, body)
 
-    def request(
+    def request[R: msgspec.Struct](
         self, method: str, path: str, response_type: type[R], body: msgspec.Struct | None = None
     ) -> R:
         """Send a request and decode the response as `response_type`.
@@ -200,13 +201,13 @@ class APIClient:
                 f"the node did not respond to {method} {path} within {self._timeout_ms / 1000:g} s",
                 hint="the outcome is unknown; try again, with a longer --timeout if needed",
             ) from None
-        except (ConnectionResetError, BrokenPipeError):
+        except ConnectionResetError, BrokenPipeError:
             raise ConnectionClosedError(
                 f"the node closed the connection without responding to {method} {path}",
                 hint="the node is shutting down or has too many connections; the "
                 "outcome is unknown",
             ) from None
-        except (OSError, exchange.InvalidHTTPError):
+        except OSError, exchange.InvalidHTTPError:
             raise self._unreachable_error from None
         if len(response.body) > RESPONSE_BYTES_MAX:
             raise errors.OversizedMessageError(
@@ -240,7 +241,7 @@ def build_error_from_response(status: int, raw: bytes, retry_after: str = "") ->
     try:
         problem = msgspec.json.decode(raw, type=ProblemDocument)
         code = errors.ErrorCode(problem.code)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
+    except msgspec.MsgspecError, ValueError, RecursionError:
         return errors.InternalError(f"the admin API returned HTTP {status} without error details")
     hint = problem.hint
     reason = problem.reason or released_wording.infer_reason(code, problem.detail, problem.hint)

@@ -8,9 +8,9 @@ import http.client
 import socket
 from collections.abc import Iterator
 from pathlib import Path
+from typing import override
 
 import msgspec
-from typing_extensions import override
 
 from broker.cli.api.client import OK_STATUSES, build_error_from_response, connect_unix_socket
 from broker.common.clock import boottime_ms
@@ -62,7 +62,7 @@ def stream_new_journal_entries(
     except TimeoutError:
         if until_ms is None or boottime_ms() < until_ms:
             raise unreachable_error from None
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         raise unreachable_error from None
     finally:
         connection.close()

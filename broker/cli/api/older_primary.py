@@ -2,7 +2,8 @@
 
 from broker.cli.api.client import APIClient
 from broker.common.errors import MeshError
-from broker.wire.api import APIRequest, R
+from broker.wire.api import APIRequest
+from broker.wire.base import Reply
 from broker.wire.people.access import AccessKind
 from broker.wire.revocation.enforcement import ListAccess
 
@@ -12,7 +13,7 @@ class OlderPrimary:
         self._api = api
         self._successes = 0
 
-    def call(self, request: APIRequest[R]) -> R:
+    def call[R: Reply](self, request: APIRequest[R]) -> R:
         reply = self._api.call(request)
         self._successes += 1
         return reply

@@ -5,12 +5,11 @@ import shlex
 import socket
 import sys
 from pathlib import Path
-from typing import TypeVar
+from typing import override
 from urllib.parse import urlsplit
 
 import click
 import msgspec
-from typing_extensions import override
 
 from broker.cli.api.client import APIClient
 from broker.cli.terminal import user_input
@@ -23,7 +22,6 @@ SOCKET_PREFIX = "unix:"
 TOKEN_VARIABLE = "CERTMESH_TOKEN_FILE"
 TOKEN_BYTES_MAX = 4096
 LOOPBACK = frozenset({"localhost", "127.0.0.1", "::1"})
-R = TypeVar("R", bound=msgspec.Struct)
 
 
 class TCPAPIClient(APIClient):
@@ -67,7 +65,7 @@ def _read_token(file: Path) -> str:
         token.encode("ascii")
     except user_input.UnreadableError as error:
         raise BadCredentialError(error.message, hint=hint) from None
-    except (FileRejectedError, ValueError):
+    except FileRejectedError, ValueError:
         raise BadCredentialError(f"{file} does not contain a valid token", hint=hint) from None
     return token
 
@@ -79,7 +77,7 @@ class PrintRequestClient(APIClient):
         self._api = api
 
     @override
-    def request(
+    def request[R: msgspec.Struct](
         self, method: str, path: str, response_type: type[R], body: msgspec.Struct | None = None
     ) -> R:
         """Print the request. Send it if it is a GET; otherwise exit with status 0."""

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TypeVar
 from urllib.parse import urlencode
 
 from msgspec.structs import replace
@@ -12,8 +11,6 @@ from broker.common.deploy.service import ServiceDescription
 from broker.common.errors import MalformedMessageError, MeshError, NotFoundError, NotPrimaryError
 from broker.wire.certificates import guests as wire
 from broker.wire.certificates.deployments import Deployment, DeploymentsView
-
-R = TypeVar("R")
 
 
 def find(api: APIClient, service: str, host: str) -> wire.GuestListEntry | None:
@@ -26,11 +23,11 @@ def find(api: APIClient, service: str, host: str) -> wire.GuestListEntry | None:
     return None
 
 
-def call_with_label(api: APIClient, target: str, call: Callable[[str], R]) -> R:
+def call_with_label[R](api: APIClient, target: str, call: Callable[[str], R]) -> R:
     """Send a request about `SERVICE@HOST`. An older primary knows it only as `SERVICE`."""
     try:
         return call(target)
-    except (NotFoundError, MalformedMessageError):
+    except NotFoundError, MalformedMessageError:
         service, _, host = target.partition("@")
         guest = find(api, service, host)
         if guest is None or guest.label == target:

@@ -1,7 +1,5 @@
 """`certmesh access`: show who has access, and record whose it is."""
 
-from typing import TypeVar
-
 import click
 
 from broker.cli.api.client import APIClient
@@ -15,8 +13,6 @@ from broker.wire.node import GetNode
 from broker.wire.people import access as wire
 from broker.wire.reasons import Reason
 from broker.wire.revocation.enforcement import ListAccess
-
-R = TypeVar("R", bound=Reply)
 
 owner_option = click.option(
     "--owner", default="", metavar="PERSON", help="Whose it is, so that `person revoke` ends it."
@@ -127,7 +123,7 @@ def find_device_owner(ctx: CLIContext, name: str) -> str | None:
     return devices.get(name)
 
 
-def call(ctx: CLIContext, request: APIRequest[R]) -> R:
+def call[R: Reply](ctx: CLIContext, request: APIRequest[R]) -> R:
     """Send a request that an older primary may not know."""
     api = ctx.create_api_client()
     try:

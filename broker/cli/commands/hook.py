@@ -377,7 +377,7 @@ def test(ctx: CLIContext, *, name: str) -> int:
         raise click.UsageError(f'no hook named "{name}"; see: {ctx.format_command("hook list")}')
     try:
         outcome = msgspec.json.decode(process.output, type=HookTestResult)
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except msgspec.MsgspecError, UnicodeDecodeError:
         raise build_helper_crash_error(RENEWAL_MODULE, process.status, paths) from None
     if ctx.json:
         ctx.screen.print_json("hook-test", to_json_value(outcome))

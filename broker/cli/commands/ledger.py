@@ -108,7 +108,7 @@ def _run_migrate_subprocess(
         raise msgspec.json.decode(
             process.output, type=subprocesses.HelperProcessErrorOutput
         ).to_exception()
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except msgspec.MsgspecError, UnicodeDecodeError:
         raise subprocesses.build_helper_crash_error("broker", process.status, paths) from None
 
 

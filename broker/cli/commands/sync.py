@@ -112,7 +112,7 @@ def _read_own_certificate(ctx: CLIContext) -> LeafSummary | None:
     try:
         host = load_own_membership(ctx).host
         return read_leaf_summary(ctx.paths.certificates / host / "live" / "cert.pem")
-    except (OSError, MeshError):
+    except OSError, MeshError:
         return None
 
 

@@ -52,7 +52,7 @@ def read_commit(root: Path) -> str:
         if recorded.exists():
             return recorded.read_text(encoding="ascii").strip()
         return _resolve_git_head(root / ".git")
-    except (OSError, UnicodeDecodeError):
+    except OSError, UnicodeDecodeError:
         return UNKNOWN
 
 

@@ -12,9 +12,7 @@ import ssl
 import sys
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 SERVED_SUFFIX = ".served"
 """Suffix of the file next to the PID file that names the certificate version last loaded."""

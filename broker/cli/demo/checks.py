@@ -3,11 +3,9 @@
 import threading
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 from broker.common.clock import boottime_ms
 
-T = TypeVar("T")
 POLL_INTERVAL_S = 0.05
 
 
@@ -35,7 +33,7 @@ def fail_step_unless(
         raise StepError(reason, hint=hint, log=log)
 
 
-def poll_until(
+def poll_until[T](
     expected: str, probe: Callable[[], T | None], timeout_s: float, *, log: Path | None = None
 ) -> T:
     """Call `probe` until it returns something other than None or False, and return that value.

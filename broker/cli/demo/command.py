@@ -4,9 +4,9 @@ import json
 import sys
 from collections.abc import Sequence
 from pathlib import Path
+from typing import override
 
 import click
-from typing_extensions import override
 
 from broker.cli.demo.checks import StepError
 from broker.cli.demo.context import DemoContext, DemoOptions
@@ -97,7 +97,7 @@ def run_demo(argv: Sequence[str]) -> int:
     except click.ClickException as error:
         error.show()
         return error.exit_code
-    except (click.exceptions.Abort, KeyboardInterrupt):
+    except click.exceptions.Abort, KeyboardInterrupt:
         click.echo("interrupted; stopped all demo processes", err=True)
         return Exit.INTERRUPTED
     return status

@@ -68,7 +68,7 @@ def stop_nginx(home: Path) -> None:
     try:
         pid = int(_get_pid_file_path(home).read_text())
         cmdline = Path(f"/proc/{pid}/cmdline").read_bytes()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return
     if os.fsencode(_get_config_path(home)) in cmdline:
         os.kill(pid, signal.SIGTERM)

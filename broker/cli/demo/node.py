@@ -112,7 +112,7 @@ class DemoNode(msgspec.Struct, frozen=True):
             pid_file = parser.get("supervisord", "pidfile").replace("%(here)s", str(self.home))
             pid = int(Path(pid_file).read_text())
             argv = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
-        except (OSError, ValueError, configparser.Error):
+        except OSError, ValueError, configparser.Error:
             return None
         return pid if os.fsencode(config_file) in argv else None
 

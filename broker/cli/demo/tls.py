@@ -4,10 +4,10 @@ import http.client
 import socket
 import ssl
 from pathlib import Path
+from typing import override
 
 import msgspec
 from cryptography import x509
-from typing_extensions import override
 
 from broker.cli.demo.checks import StepError
 from broker.cli.demo.node import MESH_PORT, DemoNode
@@ -122,7 +122,7 @@ def check_endpoint_rejects_client(
         ) from None
     except ssl.SSLError as error:
         return error.reason or "TLS alert"
-    except (ConnectionError, http.client.HTTPException):
+    except ConnectionError, http.client.HTTPException:
         return "connection closed"
     finally:
         connection.close()

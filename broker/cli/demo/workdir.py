@@ -129,7 +129,7 @@ def _stop_sample_service(workdir: Path) -> None:
     try:
         pid = int((workdir / "app.pid").read_text())
         argv = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return
     if os.fsencode(workdir / "app.pid") in argv:
         os.kill(pid, signal.SIGTERM)

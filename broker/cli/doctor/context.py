@@ -8,7 +8,6 @@ import contextlib
 from collections.abc import Callable, Collection
 from functools import cached_property
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -24,12 +23,12 @@ from broker.common.runtime.paths import Paths, resolve_node_paths
 from broker.common.settings.loading import load_settings
 from broker.common.settings.sections import Settings
 from broker.wire import api
+from broker.wire.base import Reply
 from broker.wire.json_files import decode_json
 from broker.wire.node import Membership, StatusView
 
 REQUEST_TIMEOUT_MS = 4000
 STATUS_PATH = "/v1/status?limit=1"
-R = TypeVar("R", bound=msgspec.Struct)
 
 
 class DoctorContext:
@@ -98,7 +97,7 @@ class DoctorContext:
         """The node's membership, or None if it is not enrolled or the file is corrupt."""
         try:
             return decode_json(self.paths.membership.read_bytes(), Membership)
-        except (OSError, MeshError):
+        except OSError, MeshError:
             return None
 
     @property
@@ -113,11 +112,11 @@ class DoctorContext:
         """The programs that supervisord manages, or None if it does not respond."""
         return Supervisor(self.paths).list_programs()
 
-    def call(self, request: api.APIRequest[api.R]) -> api.R:
+    def call[R: Reply](self, request: api.APIRequest[R]) -> R:
         """Send a request to the node's admin API. Raises the same errors as `get`."""
         return self._send(lambda client: client.call(request))
 
-    def get(self, path: str, response_type: type[R]) -> R:
+    def get[R: msgspec.Struct](self, path: str, response_type: type[R]) -> R:
         """Send a GET request with a query string to the node's admin API.
 
         Raises:
@@ -125,7 +124,7 @@ class DoctorContext:
         """
         return self._send(lambda client: client.get(path, response_type))
 
-    def _send(self, send: Callable[[APIClient], R]) -> R:
+    def _send[R: msgspec.Struct](self, send: Callable[[APIClient], R]) -> R:
         if self._unreachable_error is not None:
             raise self._unreachable_error
         try:

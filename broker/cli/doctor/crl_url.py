@@ -25,7 +25,7 @@ def check_crl_distribution_point(node: DoctorContext) -> Iterator[Finding]:
     try:
         chain = (node.live_certificate_dir / "fullchain.pem").read_bytes()
         leaf, issuing, *_ = x509.load_pem_x509_certificates(chain)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return  # the certificate check reports this
     if not (url := get_crl_url(leaf)):
         return

@@ -56,5 +56,5 @@ class Finding(msgspec.Struct, frozen=True):
     summary: str = ""
     """`detail` without the underlying error, which only `-v` and `--json` show."""
 
-    def shorten(self) -> "Finding":
+    def shorten(self) -> Finding:
         return msgspec.structs.replace(self, detail=self.summary or self.detail)

@@ -43,7 +43,7 @@ def evaluate_verifier_output(output: bytes, status: int) -> Finding:
     """Convert the verifier's output and exit status to a finding."""
     try:
         verdict = msgspec.json.decode(output, type=AuditVerificationResult)
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except msgspec.MsgspecError, UnicodeDecodeError:
         return Finding(NAME, "fail", f"the verifier exited with status {status}", "see log/")
     if verdict.first_bad == 0 and (error := _parse_ledger_read_error(output)) is not None:
         return Finding(NAME, "fail", error.detail, error.hint)

@@ -258,7 +258,7 @@ def is_serving_this_nodes_certificate(live: Path | None, endpoint: str) -> bool:
             CONNECT_TIMEOUT_S,
         )
         return live is not None and served.serial == read_leaf_summary(live / "cert.pem").serial
-    except (MeshError, OSError):
+    except MeshError, OSError:
         return False
 
 

@@ -97,7 +97,7 @@ def check_services_use_current_crl(node: DoctorContext) -> Iterator[Finding]:
     )
     try:
         report = msgspec.json.decode(result.output, type=CRLProbeReport)
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except msgspec.MsgspecError, UnicodeDecodeError:
         raise build_helper_crash_error(PROGRAM, result.status, node.paths) from None
     is_inconclusive = (
         node.status is not None
@@ -142,7 +142,7 @@ def is_reissue_of_own_crl(number: int, crl_file: Path) -> bool:
         held = [
             each.get_extension_for_class(x509.CRLNumber).value.crl_number for each in extensions
         ]
-    except (OSError, ValueError, x509.ExtensionNotFound):
+    except OSError, ValueError, x509.ExtensionNotFound:
         return False
     return number not in held and number >> CRL_REISSUE_BITS in {
         n >> CRL_REISSUE_BITS for n in held

@@ -53,7 +53,7 @@ def check_served_certificates(node: DoctorContext) -> Iterator[Finding]:
         return
     try:
         live_leaf = read_leaf_summary(live / "cert.pem") if live is not None else None
-    except (OSError, MalformedMessageError):
+    except OSError, MalformedMessageError:
         live_leaf = None
     if live_leaf is None:
         yield Finding(NAME, "skip", "there is no certificate to compare with")
@@ -252,7 +252,7 @@ def _check_docker_group(node: DoctorContext) -> Iterator[Finding]:
     try:
         docker = grp.getgrnam("docker")
         owner = node.paths.data.owner()
-    except (KeyError, OSError):
+    except KeyError, OSError:
         return
     if owner != ACCOUNT:
         return  # a person's own account may need the group

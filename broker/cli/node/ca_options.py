@@ -87,7 +87,7 @@ def require_existing_ca_matches(directory: Path, options: CAOptions) -> None:
             x509.load_pem_x509_certificate((directory / name).read_bytes())
             for name in ("root.pem", "issuing.pem")
         )
-    except (OSError, ValueError):
+    except OSError, ValueError:
         raise MeshExistsError(
             f"the mesh already exists, but the CA certificates in {directory} are unreadable",
             hint="certmesh doctor",

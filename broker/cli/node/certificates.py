@@ -36,7 +36,7 @@ class LeafSummary(msgspec.Struct, frozen=True):
         return self.not_after - int(effective_lifetime_s * (1 - fraction))
 
 
-def summarize_certificate(certificate: "Certificate") -> LeafSummary:
+def summarize_certificate(certificate: Certificate) -> LeafSummary:
     return LeafSummary(
         serial=f"{certificate.serial_number:x}",
         not_before=int(certificate.not_valid_before_utc.timestamp()),
@@ -157,7 +157,7 @@ def parse_peer_leaf(der: bytes, endpoint: str) -> LeafSummary:
         ) from None
 
 
-def _get_subject_alt_names(certificate: "Certificate") -> tuple[str, ...]:
+def _get_subject_alt_names(certificate: Certificate) -> tuple[str, ...]:
     from cryptography import x509  # noqa: PLC0415 (slow import)
 
     from broker.common.certfiles.x509_fields import PARSE_ERRORS  # noqa: PLC0415 (slow import)
@@ -204,7 +204,7 @@ def list_certificate_versions(directory: Path) -> tuple[Version, ...]:
     for path in sorted(directory.glob("v*"), key=_parse_version_number, reverse=True):
         try:
             leaf = read_leaf_summary(path / "cert.pem")
-        except (OSError, MalformedMessageError):
+        except OSError, MalformedMessageError:
             continue
         held = bool(live) and _parse_version_number(path) > int(live[1:])
         versions.append(Version(path.name, leaf.serial, leaf.not_after, path.name == live, held))
@@ -215,7 +215,7 @@ def read_last_deployment_result(directory: Path) -> Delivery:
     """Return the result of the last deployment; its state is `unknown` if none was recorded."""
     try:
         return decode_json((directory / "delivery.json").read_bytes(), Delivery)
-    except (OSError, MalformedMessageError):
+    except OSError, MalformedMessageError:
         return Delivery()
 
 
@@ -239,6 +239,6 @@ def read_leaf_use(file: Path) -> str:
     try:
         leaf = x509.load_pem_x509_certificate(file.read_bytes())
         usages = leaf.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
-    except (OSError, ValueError, x509.ExtensionNotFound):
+    except OSError, ValueError, x509.ExtensionNotFound:
         return ""
     return "server" if x509.oid.ExtendedKeyUsageOID.SERVER_AUTH in usages else "client"

@@ -3,7 +3,7 @@
 import os
 import shlex
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import click
 import msgspec
@@ -22,7 +22,6 @@ from broker.wire.base import RedactedRepr
 if TYPE_CHECKING:
     from broker.common.certfiles.contents import PKIFileContents
 
-T = TypeVar("T")
 PASSWORD_FLAG = "--root-password-file"
 PUBLIC_MODE = 0o644
 CROSS_CERTIFICATE_DAYS = 3650
@@ -51,7 +50,7 @@ def load_external_root(
     `password` is the path of a password file, or empty.
     """
 
-    def extract_external_root_cert_and_key(contents: "PKIFileContents") -> ExternalRoot:
+    def extract_external_root_cert_and_key(contents: PKIFileContents) -> ExternalRoot:
         if (
             needs_key
             and not key

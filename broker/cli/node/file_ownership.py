@@ -164,7 +164,7 @@ def _read_member_name(paths: Paths) -> str:
     """Return this node's member name, or an empty string if unknown or unsafe as a file name."""
     try:
         host = decode_json(paths.membership.read_bytes(), Membership).host
-    except (OSError, MeshError):
+    except OSError, MeshError:
         return ""
     return host if HOST.fullmatch(host) else ""
 

@@ -81,7 +81,7 @@ def _load_membership(ctx: CLIContext) -> Membership | None:
     """Return this node's membership, or None. The code that runs next reports unreadable files."""
     try:
         return decode_json(ctx.paths.membership.read_bytes(), Membership)
-    except (OSError, MeshError):
+    except OSError, MeshError:
         return None
 
 
@@ -124,5 +124,5 @@ def _is_own_certificate_still_valid(ctx: CLIContext, membership: Membership) -> 
 def _read_not_after(certificate: Path) -> int:
     try:
         return read_leaf_summary(certificate).not_after
-    except (OSError, MeshError):
+    except OSError, MeshError:
         return 0

@@ -23,7 +23,7 @@ NEEDS_DNS = "use a DNS name, or announce it with another program"
 _LOOPBACK = "127.0.0.0/8"
 
 
-def ask(settings: Settings, names: Collection[str]) -> "dict[str, Answer] | None":
+def ask(settings: Settings, names: Collection[str]) -> dict[str, Answer] | None:
     """Return the LAN's answers, or None if this host cannot or must not use mDNS."""
     if not names:
         return {}
@@ -83,7 +83,7 @@ def is_on_this_host(config: ServiceDescription, unresolved: Collection[str] = ()
     return any(ip_address(one) in ip_network(network) for one in found for network in here)
 
 
-def list_strangers(answer: "Answer") -> list[Address]:
+def list_strangers(answer: Answer) -> list[Address]:
     """Return the addresses in an answer that are not this host's, IPv4 first."""
     return _sort(answer.addresses - addresses.list_all_addresses())
 
@@ -106,7 +106,7 @@ def judge(
     settings: Settings,
     config: ServiceDescription,
     names: Sequence[str],
-    answers: "dict[str, Answer] | None",
+    answers: dict[str, Answer] | None,
 ) -> Iterator[NameResolution]:
     """Describe the `.local` names of a service from the result of `ask`."""
     is_here = not names or is_on_this_host(config, [n for n in names if n not in (answers or ())])
@@ -130,7 +130,7 @@ def judge(
 
 
 def _describe_answer(
-    config: ServiceDescription, name: str, answer: "Answer", *, is_here: bool
+    config: ServiceDescription, name: str, answer: Answer, *, is_here: bool
 ) -> NameResolution:
     strangers = list_strangers(answer)
     address = str((strangers or _sort(answer.addresses))[0])

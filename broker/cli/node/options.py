@@ -4,7 +4,7 @@ import ipaddress
 import os
 import re
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 import msgspec
@@ -22,8 +22,6 @@ ALL_INTERFACES = "::"
 """All interfaces, including IPv4. The ports are open to the LAN and protected by TLS."""
 LOCALHOST = "localhost"
 """The host name of a machine that nobody has named."""
-
-Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 
 
 class NodeOptions(msgspec.Struct, frozen=True):
@@ -52,7 +50,7 @@ class NodeOptions(msgspec.Struct, frozen=True):
         return keys | parse_setting_options(self.setting)
 
 
-def add_node_options(command: Decorated) -> Decorated:
+def add_node_options[Decorated: Callable[..., Any]](command: Decorated) -> Decorated:
     """Add the shared options to a command."""
     for option in reversed(
         (

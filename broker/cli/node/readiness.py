@@ -152,7 +152,7 @@ def accepts_tcp_connections(endpoint: str) -> bool:
             (LOOPBACK if host in WILDCARD_ADDRESSES else host, int(port)), CONNECT_TIMEOUT_S
         ):
             return True
-    except (OSError, ValueError, OverflowError):
+    except OSError, ValueError, OverflowError:
         return False
 
 

@@ -9,7 +9,6 @@ import inspect
 import json
 import re
 import textwrap
-import tomllib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
@@ -69,7 +68,7 @@ def read_settings_text(file: Path) -> str:
         return toml_parsing.normalize_if_invalid(toml_parsing.read_toml_text(file))
     except OSError as error:
         raise SettingsError(f"cannot read {file}: {error.strerror}") from None
-    except tomllib.TOMLDecodeError as error:
+    except toml_parsing.InvalidTOMLError as error:
         raise SettingsError(f"{file}: {error}", hint="fix the file and try again") from None
 
 
@@ -81,7 +80,7 @@ def parse_toml(text: str, source: str) -> dict[str, Any]:
     """
     try:
         values = toml_parsing.parse_strict_toml(text)
-    except tomllib.TOMLDecodeError as error:
+    except toml_parsing.InvalidTOMLError as error:
         raise SettingsError.in_source(
             source, str(error), hint="fix the file and try again"
         ) from None
@@ -292,7 +291,7 @@ def _find_toml_text_with_expected_values(edits: Iterable[str], expected: Mapping
     """Return the first candidate text that parses to exactly the `expected` values."""
     normalized = _normalize_for_comparison(expected)
     for text in islice(edits, EDITS_MAX):
-        with suppress(tomllib.TOMLDecodeError):
+        with suppress(toml_parsing.InvalidTOMLError):
             if _normalize_for_comparison(toml_parsing.parse_strict_toml(text)) == normalized:
                 return text
     raise SettingsError(

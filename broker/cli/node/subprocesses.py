@@ -11,7 +11,7 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from pathlib import Path
-from typing import IO, Any, TypeVar
+from typing import IO, Any
 
 import msgspec
 
@@ -21,7 +21,6 @@ from broker.common.errors import ErrorCode, InternalError, MeshError, map_error_
 from broker.common.runtime.files import FILE_MODE
 from broker.common.runtime.paths import Paths
 
-T = TypeVar("T")
 TAIL_LINES = 8
 
 
@@ -48,7 +47,7 @@ class HelperProcessErrorOutput(msgspec.Struct, frozen=True):
             return error_class(
                 self.detail, hint=self.hint, already=self.already, reason=self.reason
             )
-        except (ValueError, KeyError):
+        except ValueError, KeyError:
             return InternalError(f"{self.code}: {self.detail}", hint=self.hint)
 
 
@@ -82,7 +81,7 @@ def run_python_module_in_subprocess(
     return ProcessResult(process.returncode, process.stdout)
 
 
-def run_broker_subcommand(
+def run_broker_subcommand[T](
     paths: Paths,
     subcommand: str,
     params: msgspec.Struct,
@@ -100,7 +99,7 @@ def run_broker_subcommand(
         if process.status == 0:
             return msgspec.json.decode(process.output, type=result_type)
         raise msgspec.json.decode(process.output, type=HelperProcessErrorOutput).to_exception()
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except msgspec.MsgspecError, UnicodeDecodeError:
         raise build_helper_crash_error("broker", process.status, paths) from None
 
 
@@ -175,7 +174,7 @@ def read_log_tail(log: Path, lines: int = TAIL_LINES) -> str:
 def _decode_json_line(line: bytes, module: str, paths: Paths) -> dict[str, Any]:
     try:
         return msgspec.json.decode(line, type=dict[str, Any])
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
         raise InternalError(
             f"{module} printed invalid JSON",
             hint=f"see {_get_helper_process_log_path(module, paths)}",

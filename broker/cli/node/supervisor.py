@@ -244,7 +244,7 @@ class Supervisor:
             pid_file = config.get("supervisord", "pidfile").replace("%%", "%")
             pid_file = pid_file.replace("%(here)s", str(self._paths.home))
             return int(Path(pid_file).read_text(encoding="ascii"))
-        except (configparser.Error, OSError, ValueError):
+        except configparser.Error, OSError, ValueError:
             return None
 
     def _is_this_nodes_supervisord(self, pid: int) -> bool:
@@ -275,7 +275,7 @@ class Supervisor:
             return xmlrpc.call_xmlrpc_method(
                 self._paths.supervisor_socket, method, params, timeout_s
             )
-        except (OSError, ValueError, xmlrpc.XMLRPCFaultError):
+        except OSError, ValueError, xmlrpc.XMLRPCFaultError:
             return None
 
 

@@ -127,7 +127,7 @@ def lacks_program(paths: Paths, service: Service) -> bool:
     """Return whether the user keeps a supervisord.conf that has no section for a program."""
     try:
         config = paths.supervisord.read_text(encoding="utf-8")
-    except (OSError, UnicodeDecodeError):
+    except OSError, UnicodeDecodeError:
         return False
     return not config.startswith(GENERATED_MARKER) and service not in _HEADING.findall(config)
 
@@ -148,7 +148,7 @@ def list_groups_started_by_watchdog(paths: Paths) -> tuple[str, ...]:
     """Return the programs that supervisord.conf leaves to the watchdog to start."""
     try:
         sections = _SECTION.split(paths.supervisord.read_text(encoding="utf-8"))
-    except (OSError, UnicodeDecodeError):
+    except OSError, UnicodeDecodeError:
         return ()
     headings = (_HEADING.match(section) for section in sections if _ON_DEMAND in section)
     return tuple(heading[1] for heading in headings if heading)

@@ -22,7 +22,7 @@ def find_if_locked_out(unit: SystemdUnit | None) -> pwd.struct_passwd | None:
     try:
         home = unit.home.stat()
         account = pwd.getpwnam(run_system_command(show_user).strip())
-    except (MeshError, KeyError, OSError):
+    except MeshError, KeyError, OSError:
         return None
     is_shared = home.st_gid == account.pw_gid and home.st_mode & stat.S_IWGRP
     return None if account.pw_uid in {ROOT, home.st_uid} or is_shared else account

@@ -215,7 +215,7 @@ def is_denied(grant: PolkitGrant) -> bool:
                     _run_pkcheck([*question, _resolve_canonical_unit_name(unit)]) in PKCHECK_DENIED
                     for unit in grant.units
                 )
-        except (KeyError, OSError, subprocess.TimeoutExpired):
+        except KeyError, OSError, subprocess.TimeoutExpired:
             return False
 
 
@@ -280,6 +280,6 @@ def _resolve_canonical_unit_name(unit: str) -> str:
     """Return a unit's canonical name: `mysql` may be an alias of `mariadb.service`."""
     try:
         unit_id = run_system_command([SYSTEMCTL, "show", "--property=Id", "--value", unit]).strip()
-    except (errors.InternalError, errors.UnavailableError):
+    except errors.InternalError, errors.UnavailableError:
         unit_id = ""
     return unit_id or (unit if "." in unit else f"{unit}.service")

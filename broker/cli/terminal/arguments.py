@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, override
 
 import click
 
@@ -60,9 +60,8 @@ class LowercaseNameParamType(click.ParamType[str]):
 
     name = "text"
 
-    def convert(  # type: ignore[explicit-override]  # typing.override is 3.12
-        self, value: Any, param: click.Parameter | None, ctx: click.Context | None
-    ) -> str:
+    @override
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
         """Normalize the name to lowercase, and print a note if that changed it."""
         del param
         name = _TRAILING_DOT.sub("", normalize_text(str(value)))

@@ -72,7 +72,7 @@ class Screen:
     """Makes the commands in a message ready to paste. JSON, tables and multi-line text skip it."""
 
     @property
-    def verbatim(self) -> "Screen":
+    def verbatim(self) -> Screen:
         """The writer for text that is not certmesh's advice, such as logs and settings."""
         return replace(self, adapt=str)
 
@@ -153,7 +153,7 @@ class Screen:
         if not self.has_problem(code):
             self.report(code, text)
 
-    def report_all(self, problems: "Iterable[Problem]") -> None:
+    def report_all(self, problems: Iterable[Problem]) -> None:
         for problem in problems:
             self.report(problem.code, problem.text, problem.subject)
 
@@ -226,7 +226,7 @@ class Screen:
         plain = "NO_COLOR" in os.environ or os.environ.get("TERM", "") in {"dumb", "unknown"}
         return out.isatty() and not plain
 
-    def _create_rich_console(self) -> "Console":
+    def _create_rich_console(self) -> Console:
         from rich.console import Console  # noqa: PLC0415 (slow import, needed only for tables)
 
         plain = self.color == "never" or (self.color == "auto" and "NO_COLOR" in os.environ)
@@ -254,7 +254,7 @@ def _apply_style(text: str, style: str) -> str:
     )
 
 
-def _make_literal_table_cell(text: str) -> "Text":
+def _make_literal_table_cell(text: str) -> Text:
     """Create a table cell from literal text, so that `[red]` in a name is not parsed as markup."""
     from rich.text import Text  # noqa: PLC0415 (slow import, needed only for tables)
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from broker.cli.terminal import prompt, user_input
 from broker.common.errors import StorageError
@@ -10,13 +10,11 @@ from broker.common.errors import StorageError
 if TYPE_CHECKING:
     from broker.common.certfiles.contents import PKIFileContents
 
-T = TypeVar("T")
 
-
-def read_cert_key_or_csr_file(
+def read_cert_key_or_csr_file[T](
     prompts: prompt.PromptOptions,
     source: str,
-    select: "Callable[[PKIFileContents], T]",
+    select: Callable[[PKIFileContents], T],
     *,
     password: str = "",
     flag: str = "",
@@ -37,10 +35,10 @@ def read_cert_key_or_csr_file(
     return open_pki_file(prompts, read_file_or_stdin(source), select, password=password, flag=flag)
 
 
-def open_pki_file(
+def open_pki_file[T](
     prompts: prompt.PromptOptions,
     file: tuple[bytes, str],
-    select: "Callable[[PKIFileContents], T]",
+    select: Callable[[PKIFileContents], T],
     *,
     password: str,
     flag: str,
@@ -73,7 +71,7 @@ def read_file_or_stdin(source: str) -> tuple[bytes, str]:
     return user_input.read_bytes(source, FILE_BYTES_MAX), Path(user_input.describe(source)).name
 
 
-def load_without_password(source: str) -> "PKIFileContents":
+def load_without_password(source: str) -> PKIFileContents:
     """Load the unencrypted objects in a PKI file, for a command that has no password option.
 
     Raises:

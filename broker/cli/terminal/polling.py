@@ -3,7 +3,7 @@
 import select
 import sys
 from collections.abc import Callable
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 from broker.cli.terminal.output import Screen
 from broker.cli.terminal.progress import show_progress
@@ -19,7 +19,6 @@ Terminals that do not support the update sequences ignore them.
 """
 POLL_INTERVAL_MS = 200
 """Role changes take seconds, so this interval adds no noticeable delay."""
-T = TypeVar("T")
 
 
 def redraw_forever(screen: Screen, draw: Callable[[], object]) -> NoReturn:
@@ -45,7 +44,7 @@ def redraw_forever(screen: Screen, draw: Callable[[], object]) -> NoReturn:
         sleeper.poll(REDRAW_INTERVAL_MS)
 
 
-def poll_until_result_or_timeout(probe: Callable[[], T | None], timeout_ms: int) -> T | None:
+def poll_until_result_or_timeout[T](probe: Callable[[], T | None], timeout_ms: int) -> T | None:
     """Call `probe` until it returns a value other than None; return None on timeout.
 
     `probe` is called at least once. Retryable errors are retried, because nodes are often busy or

@@ -20,7 +20,7 @@ class Element(NamedTuple):
     content: bytes
     raw: bytes
 
-    def list_children(self) -> list["Element"]:
+    def list_children(self) -> list[Element]:
         """Parse the contents as a series of elements. Raises `ValueError` if they are not."""
         children = []
         rest = self.content

@@ -181,7 +181,7 @@ def _annotate_with_mesh_issuer_and_revocation(
     for issuer in cas:
         try:
             certificate.verify_directly_issued_by(issuer)
-        except (InvalidSignature, ValueError, TypeError):
+        except InvalidSignature, ValueError, TypeError:
             continue
         is_revoked = any(
             crl.get_revoked_certificate_by_serial_number(certificate.serial_number) is not None

@@ -31,7 +31,7 @@ def _describe(key_type: str, encoded: str) -> Description:
             return _describe_certificate(parsed)
         key = key_type if key_type.startswith("sk-") else describe_public_key(parsed)
         return Description(kind=kind, key=key, fingerprint=_format_fingerprint(encoded))
-    except (UnsupportedAlgorithm, NotImplementedError):
+    except UnsupportedAlgorithm, NotImplementedError:
         return Description(kind=kind, key=key_type, note="this type is not supported")
     except ValueError:
         return Description(kind=kind, key=key_type, problem="damaged or incomplete")

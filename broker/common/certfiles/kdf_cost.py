@@ -25,7 +25,7 @@ _SCRYPT_WEIGHT = 4
 class _Element(NamedTuple):
     tag: int
     content: bytes
-    children: list["_Element"]
+    children: list[_Element]
 
 
 def count_kdf_iterations(der: bytes) -> int:

@@ -58,7 +58,7 @@ def find_rejection(
 
 
 @functools.lru_cache(maxsize=4)
-def _create_client(roots: tuple[bytes, ...]) -> "ssl.SSLContext":
+def _create_client(roots: tuple[bytes, ...]) -> ssl.SSLContext:
     import ssl  # noqa: PLC0415 (as above)
 
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

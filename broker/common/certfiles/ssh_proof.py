@@ -29,7 +29,7 @@ def sign_proof(private_key: bytes, subject: str) -> SSHHostKeyProof | None:
     load = serialization.load_ssh_private_key if is_openssh else serialization.load_pem_private_key
     try:
         key = load(private_key, None)
-    except (ValueError, TypeError, NotImplementedError, UnsupportedAlgorithm):
+    except ValueError, TypeError, NotImplementedError, UnsupportedAlgorithm:
         return None
     if isinstance(key, ed25519.Ed25519PrivateKey):
         signature = key.sign(message)
@@ -59,6 +59,6 @@ def verify_proof(proof: SSHHostKeyProof, subject: str) -> str | None:
             key.verify(signature, message, ec.ECDSA(hashes.SHA256()))
         else:
             key.verify(signature, message)
-    except (FileRejectedError, InvalidSignature, ValueError):
+    except FileRejectedError, InvalidSignature, ValueError:
         return None
     return public.key_hash

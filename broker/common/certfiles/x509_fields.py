@@ -2,12 +2,10 @@
 
 import hashlib
 import warnings
-from typing import TypeVar
 
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 
-E = TypeVar("E", bound=x509.ExtensionType)
 PARSE_ERRORS: tuple[type[Exception], ...] = (
     ValueError,
     TypeError,
@@ -37,7 +35,7 @@ def get_sans(certificate: x509.Certificate | x509.CertificateSigningRequest) -> 
     return tuple(str(name.value) for name in extension.value if isinstance(name, kinds))
 
 
-def get_extension(certificate: x509.Certificate, kind: type[E]) -> E | None:
+def get_extension[E: x509.ExtensionType](certificate: x509.Certificate, kind: type[E]) -> E | None:
     """Return the value of an extension, or None if it is absent or malformed."""
     try:
         return certificate.extensions.get_extension_for_class(kind).value

@@ -438,7 +438,7 @@ def _inspect_together(engine: str, identifiers: list[str]) -> list[Container]:
     try:
         output = _run(engine, INSPECT_MS, "container", "inspect", *identifiers)
         return decode_json(output, list[Container])
-    except (ReloadError, MalformedMessageError):  # one has just been removed, or is very large
+    except ReloadError, MalformedMessageError:  # one has just been removed, or is very large
         if len(identifiers) == 1:
             return []
     return [found for one in identifiers for found in _inspect_together(engine, [one])]

@@ -72,7 +72,7 @@ def read_description(descriptions: Path, label: str) -> Destination:
         if raw.startswith(b"["):
             return decode_json(raw, tuple[Destination])[0]
         return decode_json(raw, Destination)
-    except (OSError, MalformedMessageError):
+    except OSError, MalformedMessageError:
         raise MalformedMessageError(
             f"{file} is missing or damaged; check and run the line that this prints: "
             f"sudo certmesh cert show {label}"

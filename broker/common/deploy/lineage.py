@@ -49,7 +49,7 @@ def read_domains(directory: Path) -> list[str]:
         pem = unsafe_dirs.read_file_in_untrusted_directory(directory, "fullchain.pem")
         extensions = x509.load_pem_x509_certificate(pem).extensions
         alt_names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except (OSError, ValueError, x509.ExtensionNotFound):
+    except OSError, ValueError, x509.ExtensionNotFound:
         return []
     names = alt_names.get_values_for_type(x509.DNSName)
     return [name for name in names if is_dns_name(name.removeprefix("*."))]

@@ -16,7 +16,7 @@ import warnings
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 import msgspec
 
@@ -28,8 +28,6 @@ TIMEOUT_MS = 10_000
 _CHUNK_BYTES = 1 << 16
 _SIGKILL_MASK = 1 << (signal.SIGKILL - 1)
 _HINT = "repair the mount that has it; if that is a FUSE mount, restart its program"
-
-T = TypeVar("T")
 
 
 class StalledError(SourceRefusedError):
@@ -45,7 +43,7 @@ class _Refusal(msgspec.Struct, frozen=True):
     hint: str = ""
 
 
-def call(path: str | Path, function: Callable[[], T], returns: type[T]) -> T:
+def call[T](path: str | Path, function: Callable[[], T], returns: type[T]) -> T:
     """Return what `function` does. It may do file I/O, but must take no lock.
 
     Raises:

@@ -251,7 +251,7 @@ class SavedService(NamedTuple):
     request: CommandRequest
 
     @classmethod
-    def decode(cls, raw: bytes) -> "SavedService":
+    def decode(cls, raw: bytes) -> SavedService:
         if raw.startswith(b"[["):
             raw = raw.strip()[1:-1]
         if raw.startswith(b"["):
@@ -334,7 +334,7 @@ def read_saved(directory: Path, label: str) -> SavedService | None:
     try:
         raw = read_file_in_untrusted_directory(directory.resolve(), f"{label}.json")
         return SavedService.decode(raw)
-    except (OSError, MalformedMessageError):
+    except OSError, MalformedMessageError:
         return None
 
 
@@ -361,5 +361,5 @@ def read_status(directory: Path, label: str) -> ServiceStatus:
     try:
         raw = read_file_in_untrusted_directory((directory / label).resolve(), STATUS_FILE)
         return decode_json(raw, ServiceStatus)
-    except (OSError, MalformedMessageError):
+    except OSError, MalformedMessageError:
         return ServiceStatus(DeploymentReport(label, "unknown"))

@@ -92,5 +92,5 @@ def read_sites(directory: Path) -> tuple[Site, ...] | None:
     try:
         raw = read_file_in_untrusted_directory(directory.resolve(), SITES_FILE)
         return decode_json(raw, tuple[Site, ...])
-    except (OSError, MalformedMessageError):
+    except OSError, MalformedMessageError:
         return None

@@ -27,7 +27,7 @@ class SourceCertificate(RedactedRepr, msgspec.Struct, frozen=True):
     stored_key: bytes = b""
 
     @classmethod
-    def from_chain(cls, chain: tuple[bytes, ...], stored_key: bytes = b"") -> "SourceCertificate":
+    def from_chain(cls, chain: tuple[bytes, ...], stored_key: bytes = b"") -> SourceCertificate:
         """Leave out the certificates of unrelated CAs that come before the leaf."""
         start = next((index for index, der in enumerate(chain) if _is_leaf(der)), 0)
         sans = get_sans(load_third_party_certificate(chain[start]))

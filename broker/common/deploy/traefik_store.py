@@ -82,7 +82,7 @@ def _decode(content: bytes, path: str) -> list[_Entry]:
             f"{path} is JSON, but not the acme.json of Traefik 2 or 3",
             hint="give the file with the certificate and its intermediates",
         ) from None
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         raise FileRejectedError(
             f"{path} is incomplete or damaged JSON",
             hint="if that lasts, check Traefik's log and the free space on that disk",

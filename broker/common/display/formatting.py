@@ -37,7 +37,7 @@ def format_rfc3339(at: int) -> str:
     """Format a Unix time as `2026-11-23T13:20:00Z`, or as a plain number if out of range."""
     try:
         return datetime.fromtimestamp(at, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         return str(at)
 
 

@@ -139,7 +139,7 @@ def get_process_label(liveness: str, supervisor: str) -> Label:
     return get_label(PROCESSES, supervisor if prefers_supervisor else liveness)
 
 
-def get_device_label(device: "GuestListEntry", now: int) -> Label:
+def get_device_label(device: GuestListEntry, now: int) -> Label:
     """Return the label of a device: what its ports serve, or else its certificate's state."""
     if device.state == "revoked":
         return CERTIFICATES["revoked"]

@@ -177,7 +177,7 @@ def _get_route_source_address(target: str, bind: str = "") -> str:
                 sock.bind((bind, 0))
             sock.connect((str(ipaddress.ip_address(target)), DISCARD_PORT))
             return str(sock.getsockname()[0]).partition("%")[0]
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ""
 
 
@@ -257,7 +257,7 @@ def resolve_name(name: str) -> frozenset[str]:
     """Resolve `name` on this machine. Return an empty set if the lookup fails."""
     try:
         results = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return frozenset()
     return frozenset(normalize_ip(str(target[0])) for *_, target in results)
 

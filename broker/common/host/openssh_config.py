@@ -149,7 +149,7 @@ def _list_directory(config: Config, directory: Path, planned: Mapping[Path, str]
     names = {file.name for file in planned if file.parent == directory}
     try:
         names.update(entry.name for entry in directory.iterdir())
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         pass
     except OSError:
         config.unreadable.append(directory)

@@ -77,14 +77,14 @@ def resolve_user_and_group(owner: str) -> tuple[int, int]:
             )
             uid = account.pw_uid
             gid = account.pw_gid
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             if not _is_numeric_uid_or_gid(user):
                 raise LookupError(f"there is no user {user!r} on this host") from None
             uid = int(user)
     if group:
         try:
             gid = int(group) if _is_numeric_uid_or_gid(group) else grp.getgrnam(group).gr_gid
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             raise LookupError(f"there is no group {group!r} on this host") from None
     return uid, gid
 

@@ -14,10 +14,9 @@ import signal
 import socket
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 import msgspec
-from typing_extensions import override
 
 from broker.common.errors import InternalError, MeshError, UnavailableError
 from broker.common.host import openssh
@@ -43,7 +42,7 @@ class Endpoint(NamedTuple):
     def __str__(self) -> str:
         return f"{self.address} port {self.port}"
 
-    def to_local(self) -> "Endpoint":
+    def to_local(self) -> Endpoint:
         """Return where to connect to reach a socket that is bound here."""
         return Endpoint(_LOOPBACK.get(self.address, self.address), self.port)
 
@@ -183,7 +182,7 @@ def _read_unit_process(unit: str, pid: int) -> Daemon | None:
             ("busctl", "--json=short", "call", *manager, *method)
         )
         titles = {number: title for _, number, title in json.loads(output)["data"][0]}
-    except (MeshError, ValueError):
+    except MeshError, ValueError:
         return None
     return parse_title(pid, titles.get(pid, "").replace('"', ""))
 

@@ -7,7 +7,6 @@ module. `common.certfiles.chain_check` judges the result.
 
 import socket
 import ssl
-import sys
 from collections.abc import Callable, Sequence
 from functools import cache
 from typing import Final
@@ -34,8 +33,6 @@ Refusals = dict[tuple[TLSProbeTarget, str, int], int]
 A server logs the failed handshake, so a caller that probes often keeps this between probes.
 """
 
-_OP_LEGACY_SERVER_CONNECT = 0x4
-"""Accept servers that predate RFC 5746. `ssl` names this option only from Python 3.12."""
 _RSA_KEY_ALGORITHM: Final = bytes.fromhex("06092a864886f70d010101")
 """The DER of the OID rsaEncryption, which a certificate has only in its public key."""
 
@@ -166,13 +163,10 @@ def _create_permissive_tls_context(key_type: str) -> ssl.SSLContext:
     if key_type:
         context.maximum_version = ssl.TLSVersion.TLSv1_2
     context.set_ciphers(f"{f'a{key_type}:!eNULL' if key_type else 'ALL'}:!aNULL:@SECLEVEL=0")
-    context.options |= _OP_LEGACY_SERVER_CONNECT
+    context.options |= ssl.OP_LEGACY_SERVER_CONNECT  # for servers that predate RFC 5746
     return context
 
 
 def _get_unverified_chain(tls_socket: ssl.SSLSocket) -> tuple[bytes, ...]:
     """Return the peer's chain, which `getpeercert` withholds after a failed handshake."""
-    if sys.version_info >= (3, 13):
-        return tuple(tls_socket.get_unverified_chain())
-    chain = tls_socket._sslobj.get_unverified_chain()  # type: ignore[attr-defined]  # noqa: SLF001
-    return tuple(ssl.PEM_cert_to_DER_cert(entry.public_bytes()) for entry in chain or ())
+    return tuple(tls_socket.get_unverified_chain())

@@ -9,14 +9,12 @@ import socket
 import ssl
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final, Literal, NamedTuple, TypeVar
+from typing import Final, Literal, NamedTuple
 
 from broker.common.clock import boottime_ms
 from broker.common.host import farewell
 from broker.common.host.starttls import connect_and_prepare_for_tls_handshake
 from broker.common.settings.probe_target import TLSProbeTarget
-
-T = TypeVar("T")
 
 CONNECT_TIMEOUT_S: Final = 3.0
 RESPONSE_TIMEOUT_S: Final = 2.0
@@ -115,7 +113,7 @@ class _Stream:
     def unwrap(self) -> None:
         self._complete(self.tls.unwrap)
 
-    def _complete(self, operation: Callable[[], T]) -> T:
+    def _complete[T](self, operation: Callable[[], T]) -> T:
         deadline_ms = boottime_ms() + self._timeout_s * 1000
         while (left_ms := deadline_ms - boottime_ms()) > 0:
             self._connection.settimeout(left_ms / 1000)

@@ -23,7 +23,7 @@ def read() -> Bundle | None:
     """Return None if certmesh runs on the system's Python."""
     try:
         revision, locked_on = FILE.read_text(encoding="ascii").split()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return Bundle(revision, locked_on)
 

@@ -11,7 +11,7 @@ class HeapSharing(StrEnum):
 
     ACTIVE = "active"
     PARTIAL = "partial"
-    """The heap's gaps are filled, but this Python has no immortal objects."""
+    """Reported by an earlier release that is still running on Python 3.11."""
     DISABLED = "disabled"
     UNSUPPORTED = "unsupported"
     SELF_CHECK_FAILED = "self_check_failed"

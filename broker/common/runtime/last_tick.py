@@ -77,7 +77,7 @@ def _read_file(run: Path) -> int | None:
     try:
         boot, text = (run / FILE_NAME).read_text(encoding="ascii").split()
         return int(text) if boot == boot_id() else None
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

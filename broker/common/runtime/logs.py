@@ -15,11 +15,10 @@ import stat
 import sys
 import traceback
 from datetime import UTC, datetime
-from typing import Any, Protocol
+from typing import Any, Protocol, override
 
 from pythonjsonlogger.core import LogData
 from pythonjsonlogger.msgspec import MsgspecFormatter
-from typing_extensions import override
 
 from broker.common.runtime.log_events import DEBUG_EVENTS, ERROR_EVENTS, WARNING_EVENTS, EventName
 from broker.common.settings.sections import Settings
@@ -207,7 +206,7 @@ def _choose_formatter(
 def _is_terminal(target: LogTarget) -> bool:
     try:
         return os.isatty(target.fileno())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

@@ -59,7 +59,7 @@ class MetricsRecorder:
                 self.count(metric, *sample.labels, by=sample.value)
             elif metric.kind == "histogram" and len(sample.buckets) == len(metric.bounds_s) + 1:
                 histogram = self._get_histogram(metric, sample.labels)
-                histogram.buckets = list(map(add, histogram.buckets, sample.buckets))
+                histogram.buckets = list(map(add, histogram.buckets, sample.buckets, strict=True))
                 histogram.sum_s += sample.value
 
     def read(self) -> tuple[MetricSample, ...]:

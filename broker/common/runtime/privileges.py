@@ -170,7 +170,7 @@ def _needs_cap_dac_override(path: Path) -> bool:
         if existing.stat().st_uid != os.geteuid():
             return True
         ancestors = [part.stat() for part in existing.parents]
-    except (OSError, RuntimeError):
+    except OSError, RuntimeError:
         return True
     return any(
         part.st_uid != os.geteuid() and not part.st_mode & stat.S_IXOTH for part in ancestors

@@ -27,7 +27,7 @@ class ProcessHandle(msgspec.Struct, frozen=True):
     start_time: str
 
     @classmethod
-    def find(cls, pid: int) -> "ProcessHandle | None":
+    def find(cls, pid: int) -> ProcessHandle | None:
         """Return a handle for the process, or None if there is none with this PID."""
         fields = _read_stat_fields(pid)
         return cls(pid, fields[_START_TIME]) if fields else None

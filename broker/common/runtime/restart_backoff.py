@@ -73,7 +73,7 @@ class ProcessStartHistory(msgspec.Struct, frozen=True):
             return msgspec.json.decode(
                 _read_nofollow(self._get_start_record_path(name)), type=ProcessStartRecord
             )
-        except (OSError, msgspec.MsgspecError, UnicodeDecodeError):
+        except OSError, msgspec.MsgspecError, UnicodeDecodeError:
             return None
 
     def save_last_start(self, name: str, start: ProcessStartRecord) -> None:

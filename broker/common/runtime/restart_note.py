@@ -29,7 +29,7 @@ def take(paths: Paths) -> bool:
             paths.restart_note.unlink()
             boot, written_ms = file.read(SIZE_MAX_BYTES).split()
         return boot == boot_id() and 0 <= boottime_ms() - int(written_ms) <= LIFETIME_MS
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

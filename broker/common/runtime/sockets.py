@@ -25,15 +25,13 @@ import os
 import sys
 from collections.abc import Collection, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import zmq
 
 from broker.common.runtime.files import is_group_shared_directory
 from broker.common.runtime.zmq_curve_keys import CurveKeyPair, decode_hex_curve_key
 from broker.wire.codec import MESSAGE_BYTES_MAX
-
-SocketT = TypeVar("SocketT", bound="zmq.Socket[Any]")
 
 FRAME_BYTES_MAX = MESSAGE_BYTES_MAX + 1024
 """Larger frames close the connection. The margin lets a slightly oversized body get an error."""
@@ -71,7 +69,7 @@ ZAP_ENDPOINT = "inproc://zeromq.zap.01"
 _MORE_FLAGS = zmq.NOBLOCK | zmq.SNDMORE
 
 
-def send_frames(socket: "zmq.Socket[bytes]", frames: Sequence[bytes]) -> None:
+def send_frames(socket: zmq.Socket[bytes], frames: Sequence[bytes]) -> None:
     """Send a message without blocking. `send_multipart` spends most of its time on enum flags.
 
     Raises:
@@ -82,22 +80,22 @@ def send_frames(socket: "zmq.Socket[bytes]", frames: Sequence[bytes]) -> None:
     socket.send(frames[-1], zmq.NOBLOCK)
 
 
-def bind_request_router(
-    context: "zmq.Context[SocketT]", path: Path, uids: Collection[int] = ()
+def bind_request_router[SocketT: "zmq.Socket[Any]"](
+    context: zmq.Context[SocketT], path: Path, uids: Collection[int] = ()
 ) -> SocketT:
     """Bind the broker's ROUTER for ordinary requests. If given, only `uids` may connect."""
     return _bind_router(context, path, uids)
 
 
-def bind_control_router(
-    context: "zmq.Context[SocketT]", path: Path, uids: Collection[int] = ()
+def bind_control_router[SocketT: "zmq.Socket[Any]"](
+    context: zmq.Context[SocketT], path: Path, uids: Collection[int] = ()
 ) -> SocketT:
     """Bind the broker's ROUTER for urgent requests, which must be read first."""
     return _bind_router(context, path, uids)
 
 
-def bind_event_publisher(
-    context: "zmq.Context[SocketT]", path: Path, uids: Collection[int] = ()
+def bind_event_publisher[SocketT: "zmq.Socket[Any]"](
+    context: zmq.Context[SocketT], path: Path, uids: Collection[int] = ()
 ) -> SocketT:
     """Bind the broker's PUB socket. A slow subscriber loses events and never blocks the broker."""
     socket = context.socket(zmq.PUB)
@@ -110,7 +108,9 @@ def bind_event_publisher(
     return socket
 
 
-def connect_dealer(context: "zmq.Context[SocketT]", path: Path, identity: bytes) -> SocketT:
+def connect_dealer[SocketT: "zmq.Socket[Any]"](
+    context: zmq.Context[SocketT], path: Path, identity: bytes
+) -> SocketT:
     """Connect a client's DEALER socket. `identity` must be unique across all processes."""
     socket = context.socket(zmq.DEALER)
     socket.setsockopt(zmq.IDENTITY, identity)
@@ -123,8 +123,8 @@ def connect_dealer(context: "zmq.Context[SocketT]", path: Path, identity: bytes)
     return socket
 
 
-def connect_event_subscriber(
-    context: "zmq.Context[SocketT]", path: Path, topics: tuple[bytes, ...]
+def connect_event_subscriber[SocketT: "zmq.Socket[Any]"](
+    context: zmq.Context[SocketT], path: Path, topics: tuple[bytes, ...]
 ) -> SocketT:
     """Connect a SUB socket that is subscribed to `topics`."""
     socket = context.socket(zmq.SUB)
@@ -137,7 +137,7 @@ def connect_event_subscriber(
     return socket
 
 
-def bind_zap_router(context: "zmq.Context[SocketT]") -> SocketT:
+def bind_zap_router[SocketT: "zmq.Socket[Any]"](context: zmq.Context[SocketT]) -> SocketT:
     """Bind the context's ZAP authentication socket. Do this before binding the listener."""
     socket = context.socket(zmq.ROUTER)
     socket.setsockopt(zmq.LINGER, 0)
@@ -148,8 +148,8 @@ def bind_zap_router(context: "zmq.Context[SocketT]") -> SocketT:
     return socket
 
 
-def create_router_for_remote_workers(
-    context: "zmq.Context[SocketT]", pair: CurveKeyPair, domain: bytes
+def create_router_for_remote_workers[SocketT: "zmq.Socket[Any]"](
+    context: zmq.Context[SocketT], pair: CurveKeyPair, domain: bytes
 ) -> SocketT:
     """Create the broker's ROUTER for remote workers, without binding it.
 
@@ -175,8 +175,8 @@ def create_router_for_remote_workers(
     return socket
 
 
-def create_remote_dealer(
-    context: "zmq.Context[SocketT]", pair: CurveKeyPair, server_key: str, identity: bytes
+def create_remote_dealer[SocketT: "zmq.Socket[Any]"](
+    context: zmq.Context[SocketT], pair: CurveKeyPair, server_key: str, identity: bytes
 ) -> SocketT:
     """Create a remote worker's DEALER socket, without connecting it.
 
@@ -204,7 +204,7 @@ def create_remote_dealer(
     return socket
 
 
-def bind_tcp(socket: "zmq.Socket[Any]", host: str, port: int) -> int:
+def bind_tcp(socket: zmq.Socket[Any], host: str, port: int) -> int:
     """Bind to an IP address and return the port. Port 0 lets the system choose one.
 
     Raises:
@@ -215,19 +215,19 @@ def bind_tcp(socket: "zmq.Socket[Any]", host: str, port: int) -> int:
     return int(bound.rstrip(b"\0").rpartition(b":")[2])
 
 
-def connect_tcp(socket: "zmq.Socket[Any]", host: str, port: int) -> None:
+def connect_tcp(socket: zmq.Socket[Any], host: str, port: int) -> None:
     """Start connecting to an IP address."""
     socket.connect(_prepare_tcp_endpoint(socket, host, port))
 
 
-def _prepare_tcp_endpoint(socket: "zmq.Socket[Any]", host: str, port: int) -> str:
+def _prepare_tcp_endpoint(socket: zmq.Socket[Any], host: str, port: int) -> str:
     # libzmq writes port 0 as `*`. IPv6 addresses need brackets.
     socket.setsockopt(zmq.IPV6, int(":" in host))
     return f"tcp://[{host}]:{port or '*'}" if ":" in host else f"tcp://{host}:{port or '*'}"
 
 
-def open_socket_event_monitor(
-    context: "zmq.Context[SocketT]", socket: "zmq.Socket[Any]", events: zmq.Event
+def open_socket_event_monitor[SocketT: "zmq.Socket[Any]"](
+    context: zmq.Context[SocketT], socket: zmq.Socket[Any], events: zmq.Event
 ) -> SocketT:
     """Return a socket that receives the connection events of another socket.
 
@@ -257,7 +257,9 @@ def format_ipc_endpoint(path: Path) -> str:
     return f"ipc://{path}"
 
 
-def _bind_router(context: "zmq.Context[SocketT]", path: Path, uids: Collection[int]) -> SocketT:
+def _bind_router[SocketT: "zmq.Socket[Any]"](
+    context: zmq.Context[SocketT], path: Path, uids: Collection[int]
+) -> SocketT:
     socket = context.socket(zmq.ROUTER)
     socket.setsockopt(zmq.LINGER, BROKER_LINGER_MS)
     socket.setsockopt(zmq.ROUTER_MANDATORY, 1)
@@ -272,7 +274,7 @@ def _bind_router(context: "zmq.Context[SocketT]", path: Path, uids: Collection[i
     return socket
 
 
-def _bind_ipc_with_uid_filter(socket: "zmq.Socket[Any]", path: Path, uids: Collection[int]) -> None:
+def _bind_ipc_with_uid_filter(socket: zmq.Socket[Any], path: Path, uids: Collection[int]) -> None:
     """Bind to a socket file, and have libzmq close connections from users not in `uids`.
 
     This is defense in depth: the directory's mode already excludes them, but is easily changed.
@@ -285,14 +287,14 @@ def _bind_ipc_with_uid_filter(socket: "zmq.Socket[Any]", path: Path, uids: Colle
         path.chmod(SHARED_SOCKET_MODE)
 
 
-def _set_client_options(socket: "zmq.Socket[Any]") -> None:
+def _set_client_options(socket: zmq.Socket[Any]) -> None:
     socket.setsockopt(zmq.MAXMSGSIZE, FRAME_BYTES_MAX)
     socket.setsockopt(zmq.RECONNECT_IVL, RECONNECT_MS)
     socket.setsockopt(zmq.RECONNECT_IVL_MAX, RECONNECT_MS_MAX)
     socket.setsockopt(zmq.HEARTBEAT_IVL, 0)
 
 
-def _set_link_timeout(socket: "zmq.Socket[Any]", timeout_ms: int) -> None:
+def _set_link_timeout(socket: zmq.Socket[Any], timeout_ms: int) -> None:
     socket.setsockopt(zmq.HEARTBEAT_IVL, 0)
     socket.setsockopt(zmq.TCP_KEEPALIVE, 1)
     socket.setsockopt(zmq.TCP_KEEPALIVE_IDLE, KEEPALIVE_EVERY_S)

@@ -109,7 +109,7 @@ def check_links_for_next_file(path: Path) -> None:
             raise ForeignLinkError(_get_path(descriptor), linkers)
 
 
-def _list_linkers(steps: "list[_Step]") -> set[int]:
+def _list_linkers(steps: list[_Step]) -> set[int]:
     return {uid for step in steps if step.is_symlink for uid in step.other_users}
 
 

@@ -57,7 +57,7 @@ def read_restart_counts(run_dir: Path, supervisord: int) -> dict[str, RestartCou
     """Return the restart counts saved under this run of supervisord, by program."""
     try:
         state = msgspec.json.decode((run_dir / FILE_NAME).read_bytes(), type=WatchdogState)
-    except (OSError, msgspec.MsgspecError, UnicodeDecodeError):
+    except OSError, msgspec.MsgspecError, UnicodeDecodeError:
         return {}
     return state.programs if state.supervisord == format_pid_with_start_time(supervisord) else {}
 

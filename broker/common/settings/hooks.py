@@ -18,7 +18,7 @@ def list_hook_executables(home: Path, stage: Stage) -> list[tuple[str, Path]]:
     """Return the name (`deploy/10-copy`) and path of each hook of a stage, in run order."""
     try:
         files = sorted((home / "hooks.d" / stage).iterdir())
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []
     return [
         (f"{stage}/{file.name}", file)

@@ -29,7 +29,7 @@ from broker.common.settings.sections import (
     NotifySettings,
     Settings,
 )
-from broker.common.settings.toml_parsing import parse_lenient_toml, read_toml_text
+from broker.common.settings.toml_parsing import InvalidTOMLError, parse_lenient_toml, read_toml_text
 from broker.common.settings.values import ADDRESS_LISTS, iter_unusable_items, parse_setting_text
 
 
@@ -69,7 +69,7 @@ def load_layers(path: Path, environ: Mapping[str, str] | None = None) -> Setting
             if error.errno == errno.EFBIG
             else "run `certmesh init` or `certmesh join` first, or pass the correct --home",
         ) from None
-    except tomllib.TOMLDecodeError as error:
+    except InvalidTOMLError as error:
         raise SettingsError(f"{path}: {error}", hint="fix the syntax error in the file") from None
     return parse_layers(raw, environ or os.environ, path)
 

@@ -122,7 +122,7 @@ def read_file(data_dir: Path) -> dict[str, Values]:
     """Return the shared values by feature. The broker rewrites a missing or damaged file."""
     try:
         return msgspec.json.decode((data_dir / FILE_NAME).read_bytes(), type=dict[str, Values])
-    except (OSError, ValueError, msgspec.MsgspecError):
+    except OSError, ValueError, msgspec.MsgspecError:
         return {}
 
 

@@ -1,4 +1,4 @@
-"""Parse hand-edited TOML, reporting every problem as a `TOMLDecodeError` with its location."""
+"""Parse hand-edited TOML, reporting every problem as an `InvalidTOMLError` with its location."""
 
 import contextlib
 import errno
@@ -16,6 +16,10 @@ TYPOGRAPHIC_QUOTE = re.compile("[=\\[,][ \t]*([\u201c\u201d\u201e\u2018\u2019\u2
 SETTINGS_BYTES_MAX = 1 << 20
 
 
+class InvalidTOMLError(ValueError):
+    """Unlike tomllib's error, this needs no position, which some faults do not have."""
+
+
 def read_settings_bytes(path: Path) -> bytes:
     """Read a settings file, or raise `OSError` if it is unreadable or absurdly large."""
     with path.open("rb") as file:
@@ -31,34 +35,34 @@ def read_toml_text(path: Path) -> str:
 
     Raises:
         OSError: The file cannot be read.
-        tomllib.TOMLDecodeError: The file uses a legacy encoding. The message gives the line.
+        InvalidTOMLError: The file uses a legacy encoding. The message gives the line.
     """
     try:
         return decode_text(read_settings_bytes(path))
     except EncodingError as error:
-        raise tomllib.TOMLDecodeError(str(error)) from None
+        raise InvalidTOMLError(str(error)) from None
 
 
 def parse_lenient_toml(text: str) -> dict[str, Any]:
     """Parse TOML, tolerating Unicode whitespace pasted from web pages.
 
     Raises:
-        tomllib.TOMLDecodeError: The text is not valid TOML.
+        InvalidTOMLError: The text is not valid TOML.
     """
     try:
         return parse_strict_toml(text)
-    except tomllib.TOMLDecodeError as error:
+    except InvalidTOMLError as error:
         if (normalized := normalize_whitespace(text)) != text:
-            with contextlib.suppress(tomllib.TOMLDecodeError):
+            with contextlib.suppress(InvalidTOMLError):
                 return parse_strict_toml(normalized)
-        raise tomllib.TOMLDecodeError(f"{error}{_format_typographic_quote_hint(text)}") from None
+        raise InvalidTOMLError(f"{error}{_format_typographic_quote_hint(text)}") from None
 
 
 def normalize_if_invalid(text: str) -> str:
     """Normalize whitespace if the text is not strictly valid TOML, so any parser can read it."""
     try:
         parse_strict_toml(text)
-    except tomllib.TOMLDecodeError:
+    except InvalidTOMLError:
         return normalize_whitespace(text)
     return text
 
@@ -67,17 +71,15 @@ def parse_strict_toml(text: str) -> dict[str, Any]:
     """Parse TOML without normalizing it.
 
     Raises:
-        tomllib.TOMLDecodeError: The text is invalid. This includes huge integers and excessive
+        InvalidTOMLError: The text is invalid. This includes huge integers and excessive
         nesting, for which tomllib raises other exceptions.
     """
     try:
         return tomllib.loads(text)
-    except tomllib.TOMLDecodeError:
-        raise
     except ValueError as error:
-        raise tomllib.TOMLDecodeError(str(error)) from None
+        raise InvalidTOMLError(str(error)) from None
     except RecursionError:
-        raise tomllib.TOMLDecodeError("nested too deeply") from None
+        raise InvalidTOMLError("nested too deeply") from None
 
 
 def _format_typographic_quote_hint(text: str) -> str:

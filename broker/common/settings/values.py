@@ -7,14 +7,13 @@ holds it. Text that could be misread is rejected.
 
 import contextlib
 import re
-import tomllib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Literal, get_args, get_origin
 
 from broker.common.duration import Duration, format_duration_exact
 from broker.common.settings import advertised_addresses
 from broker.common.settings.probe_target import PORT_MAX
-from broker.common.settings.toml_parsing import parse_lenient_toml
+from broker.common.settings.toml_parsing import InvalidTOMLError, parse_lenient_toml
 
 DEFAULT_MESH_PORT = 7643
 QUOTES = ('""', "''", "\u201c\u201d", "\u2018\u2019")
@@ -143,7 +142,7 @@ def _parse_toml_value(text: str) -> object:
     """Return the value if `text` is exactly one TOML value, else None."""
     try:
         table = parse_lenient_toml(f"value = {text}")
-    except tomllib.TOMLDecodeError:
+    except InvalidTOMLError:
         return None
     return table["value"] if len(table) == 1 else None
 

@@ -7,7 +7,7 @@ their columns never change, because their order is part of the hash.
 
 import functools
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar, cast, get_type_hints
+from typing import Any, cast, get_type_hints
 
 import msgspec
 
@@ -19,7 +19,6 @@ from broker.wire.node import NodeEndpoint
 
 Columns = Mapping[str, Any]
 """One result row. Give each computed column of a query a name with `AS`."""
-Row = TypeVar("Row")
 
 _DECODERS: dict[object, Callable[[Any], object]] = {
     bool: bool,
@@ -36,7 +35,7 @@ def fetch_all(cursor: Cursor) -> list[Columns]:
     return [dict(zip(names, row, strict=True)) for row in cursor.fetchall()]
 
 
-def to_row(kind: type[Row], columns: Columns, **computed: object) -> Row:
+def to_row[Row](kind: type[Row], columns: Columns, **computed: object) -> Row:
     """Fill each field that is not `computed` from the column with its name."""
     fields = dict(computed)
     for name, decode in _list_fields(cast(type, kind)):

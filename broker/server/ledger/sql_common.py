@@ -45,7 +45,7 @@ class JournalRowContext(msgspec.Struct, frozen=True):
             self.term, sequence, self.node, self.incarnation, UnixSeconds(self.at)
         )
 
-    def make_context_for_merged_record(self, origin: RecordOrigin) -> "JournalRowContext":
+    def make_context_for_merged_record(self, origin: RecordOrigin) -> JournalRowContext:
         """Return the context for the former primary's record that this journal entry wraps."""
         first = (origin.at, origin.term, origin.node, origin.incarnation, origin.sequence)
         return JournalRowContext(self.sequence, *first)

@@ -172,14 +172,14 @@ class Store:
         rows = self._fetch_all_named(statement, parameters)
         return rows[0] if rows else None
 
-    def _fetch_rows(
-        self, kind: type[columns.Row], statement: str, parameters: Parameters = ()
-    ) -> list[columns.Row]:
+    def _fetch_rows[Row](
+        self, kind: type[Row], statement: str, parameters: Parameters = ()
+    ) -> list[Row]:
         return [columns.to_row(kind, row) for row in self._fetch_all_named(statement, parameters)]
 
-    def _fetch_row(
-        self, kind: type[columns.Row], statement: str, parameters: Parameters = ()
-    ) -> columns.Row | None:
+    def _fetch_row[Row](
+        self, kind: type[Row], statement: str, parameters: Parameters = ()
+    ) -> Row | None:
         row = self._fetch_one_named(statement, parameters)
         return None if row is None else columns.to_row(kind, row)
 

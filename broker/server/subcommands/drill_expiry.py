@@ -6,8 +6,7 @@ current one expires, verified as a peer would verify it, and discarded.
 """
 
 from collections.abc import Iterator
-
-from typing_extensions import override
+from typing import override
 
 from broker.common.clock import wall_clock_s
 from broker.common.display.formatting import format_count

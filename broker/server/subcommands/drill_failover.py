@@ -61,7 +61,7 @@ def run_failover_drill(settings: Settings, paths: Paths) -> int:
     return run_drill(FailoverDrill, settings, paths)
 
 
-def run_drill(drill_class: "type[FailoverDrill]", settings: Settings, paths: Paths) -> int:
+def run_drill(drill_class: type[FailoverDrill], settings: Settings, paths: Paths) -> int:
     """Run a drill in a temporary directory, print its report and return the exit code."""
     with create_temporary_work_directory() as workdir:
         drill = drill_class(settings, paths, workdir)

@@ -67,7 +67,7 @@ def decode_invite(text: str) -> InviteTicket:
     ):
         try:
             return msgspec.json.decode(raw, type=InviteTicket)
-        except (ValueError, RecursionError, msgspec.MsgspecError):
+        except ValueError, RecursionError, msgspec.MsgspecError:
             continue
     raise InviteMalformedError(
         "the invite is damaged or incomplete"

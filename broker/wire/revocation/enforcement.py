@@ -110,7 +110,7 @@ class AccessView(Reply, frozen=True, tag="access-view"):
     has_ssh: bool = False
 
     @property
-    def gap(self) -> "RecordGap":
+    def gap(self) -> RecordGap:
         return RecordGap(self.restored_at, self.primary_lost_at, self.unmerged)
 
 

@@ -5,15 +5,12 @@ body has such a field is rejected on import.
 """
 
 from collections.abc import Mapping
-from typing import Any, Generic, TypeVar
+from typing import Any
 from urllib.parse import quote, urlencode
 
 import msgspec
 
 from broker.wire.base import Body, Reply, Request
-
-B = TypeVar("B", bound=Body | None)
-R = TypeVar("R", bound=Reply)
 
 CALLER_FIELDS = ("peer", "source")
 """The caller's verified certificate and its address, which the gateway takes from the transport."""
@@ -22,7 +19,7 @@ OCTET_STREAM = "application/octet-stream"
 SIGNING_TIMEOUT_MS = 10_000
 
 
-class NodeRoute(msgspec.Struct, Generic[B, R], frozen=True, kw_only=True, eq=False):
+class NodeRoute[B: Body | None, R: Reply](msgspec.Struct, frozen=True, kw_only=True, eq=False):
     """One method and path of the enrollment port or the mesh port.
 
     Attributes:

@@ -6,10 +6,8 @@ from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from socketserver import ThreadingUnixStreamServer
-from typing import Any
+from typing import Any, override
 from xmlrpc.client import dumps, loads
-
-from typing_extensions import override
 
 from broker.cli.node.build_id import compute_build_id
 

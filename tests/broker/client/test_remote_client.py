@@ -33,7 +33,7 @@ def broker(home: Path) -> Iterator[ThreadedBroker]:
 
 
 @pytest.fixture
-def zmq_context() -> Iterator["zmq.Context[zmq.Socket[bytes]]"]:
+def zmq_context() -> Iterator[zmq.Context[zmq.Socket[bytes]]]:
     """A ZeroMQ context; a leaked socket makes its teardown hang."""
     with zmq.Context() as made:
         yield made
@@ -161,7 +161,7 @@ def test_stop_signal_interrupts_long_remote_request() -> None:
 
 @pytest.mark.long
 def test_client_reconnects_with_new_identity_when_broker_stays_silent(
-    zmq_context: "zmq.Context[zmq.Socket[bytes]]", monkeypatch: pytest.MonkeyPatch
+    zmq_context: zmq.Context[zmq.Socket[bytes]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The broker may still hold the old connection and would ignore a duplicate identity."""
     monkeypatch.setattr("broker.client.remote.REPLY_TIMEOUT_MS", 300)

@@ -25,7 +25,7 @@ FUTURE_VERSION = b"\x63"
 
 
 @pytest.fixture
-def fake_broker_sockets(paths: Paths) -> Iterator[tuple["zmq.Socket[bytes]", "zmq.Socket[bytes]"]]:
+def fake_broker_sockets(paths: Paths) -> Iterator[tuple[zmq.Socket[bytes], zmq.Socket[bytes]]]:
     """The control and request sockets of a fake broker that the test drives manually."""
     with zmq.Context() as context:
         pair = (context.socket(zmq.ROUTER), context.socket(zmq.ROUTER))
@@ -37,7 +37,7 @@ def fake_broker_sockets(paths: Paths) -> Iterator[tuple["zmq.Socket[bytes]", "zm
             socket.close()
 
 
-def _answer_pending_call(socket: "zmq.Socket[bytes]", version: bytes, kind: str) -> bool:
+def _answer_pending_call(socket: zmq.Socket[bytes], version: bytes, kind: str) -> bool:
     """Answer one pending call with this reply kind and wire version; False if none is pending."""
     if not socket.poll(0):
         return False
@@ -55,7 +55,7 @@ def _poll_for_rejection(core: ClientCore) -> bool:
 
 
 def test_reply_with_other_wire_version_reports_unsupported_version(
-    paths: Paths, fake_broker_sockets: tuple["zmq.Socket[bytes]", "zmq.Socket[bytes]"]
+    paths: Paths, fake_broker_sockets: tuple[zmq.Socket[bytes], zmq.Socket[bytes]]
 ) -> None:
     """The reply cannot be decoded, but it must not be reported as a timeout."""
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
@@ -79,7 +79,7 @@ def test_reply_with_other_wire_version_reports_unsupported_version(
 
 @pytest.mark.long
 def test_version_mismatch_is_cleared_when_later_registration_succeeds(
-    paths: Paths, fake_broker_sockets: tuple["zmq.Socket[bytes]", "zmq.Socket[bytes]"]
+    paths: Paths, fake_broker_sockets: tuple[zmq.Socket[bytes], zmq.Socket[bytes]]
 ) -> None:
     """During an upgrade, a compatible broker may come back before the worker exits."""
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
@@ -103,7 +103,7 @@ def test_version_mismatch_is_cleared_when_later_registration_succeeds(
         context.term()
 
 
-def _send_welcome_reply(socket: "zmq.Socket[bytes]") -> None:
+def _send_welcome_reply(socket: zmq.Socket[bytes]) -> None:
     if not socket.poll(0):
         return
     identity, _, body = socket.recv_multipart()
@@ -114,7 +114,7 @@ def _send_welcome_reply(socket: "zmq.Socket[bytes]") -> None:
 
 
 def test_reply_of_unknown_kind_raises_unknown_kind_error(
-    paths: Paths, fake_broker_sockets: tuple["zmq.Socket[bytes]", "zmq.Socket[bytes]"]
+    paths: Paths, fake_broker_sockets: tuple[zmq.Socket[bytes], zmq.Socket[bytes]]
 ) -> None:
     """Otherwise the request would be resent until it timed out."""
     with BrokerClient(paths, Service.CONSOLE, "console-0") as client:

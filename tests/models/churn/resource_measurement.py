@@ -37,7 +37,7 @@ class Census:
     _seen: set[int] = field(default_factory=set)
     _kept: list[object] = field(default_factory=list)
 
-    def of(self, thing: object, path: str, depth: int = 0) -> "Census":
+    def of(self, thing: object, path: str, depth: int = 0) -> Census:
         """Count all containers reachable from a certmesh object."""
         if depth > _DEPTH_MAX or id(thing) in self._seen:
             return self
@@ -54,7 +54,7 @@ class Census:
             self.of(value, f"{path}.{name}", depth + 1)
         return self
 
-    def count_module_globals(self) -> "Census":
+    def count_module_globals(self) -> Census:
         """Count the global containers and unbounded caches of certmesh modules."""
         for name, module in sorted(sys.modules.items()):
             if name.partition(".")[0] in PROJECT_PACKAGES:
@@ -109,7 +109,7 @@ def count_allocated_blocks() -> int:
     That cache keeps up to 4,096 attribute names alive, and fills slowly enough to look like a leak.
     """
     gc.collect()
-    getattr(sys, "_clear_internal_caches", sys._clear_type_cache)()  # renamed in Python 3.13
+    sys._clear_internal_caches()
     return sys.getallocatedblocks()
 
 

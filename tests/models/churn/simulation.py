@@ -66,7 +66,7 @@ class ChurnSimulation:
     _down_until: dict[str, int] = field(default_factory=dict)
 
     @classmethod
-    def open(cls, home: Path, clock: FakeClock) -> "ChurnSimulation":
+    def open(cls, home: Path, clock: FakeClock) -> ChurnSimulation:
         """Create the mesh and enroll the initial members."""
         mesh = InProcessMesh.open(home, clock, "birch", "cedar", **TIMERS)
         members = SimulatedMembers(mesh)

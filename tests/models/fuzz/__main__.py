@@ -133,7 +133,7 @@ def _fuzz_in_process(name: str, seconds: int, seed: int) -> None:
     atheris.Fuzz()
 
 
-def _write_seed_corpus(target: "FuzzTarget") -> Path:
+def _write_seed_corpus(target: FuzzTarget) -> Path:
     directory = FINDINGS_DIR / target.name / "seeds"
     directory.mkdir(parents=True, exist_ok=True)
     for number, seed in enumerate(target.seeds()):

@@ -5,7 +5,7 @@ An input is a request line such as `POST /v1/join?a=b`, a newline, and the body.
 
 import functools
 from collections.abc import Awaitable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 from unittest import mock
 from urllib.parse import parse_qsl
 
@@ -42,7 +42,6 @@ from workers.shared.httpserver.routes import (
 )
 from workers.shared.oidc import OIDCProvider
 
-R = TypeVar("R", bound=Reply)
 PEER = AuthenticatedPeer("0a", "birch", "0b" * 32, UnixSeconds(1_790_000_000), "10.0.0.9")
 
 
@@ -51,7 +50,7 @@ class StubBrokerClient:
 
     meter = MetricsRecorder()
 
-    async def ask(
+    async def ask[R: Reply](
         self,
         request: Request,
         kind: type[R],

@@ -60,7 +60,7 @@ from workers.notify.responses import check_http_response
 from workers.roster_sync.polling import check_trust_bundle_format
 from workers.shared.peers.transport import decode_json_response, parse_error_response
 
-PEER_RESPONSES: tuple[type[Message] | type[Body], ...] = (
+PEER_RESPONSES: tuple[type[Message | Body], ...] = (
     MergeUnreplicatedEntriesReply,
     TrustBundleReply,
     KeyShareReply,

@@ -11,13 +11,12 @@ from collections.abc import Callable, Iterator
 from email import message_from_bytes
 from email.policy import SMTP
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
 import msgspec
 import pytest
 from click.testing import CliRunner
 from msgspec import inspect
-from typing_extensions import override
 
 from broker.cli.root_command import root
 from broker.common.errors import ConflictError

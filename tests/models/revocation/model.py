@@ -109,7 +109,7 @@ class Run:
             if kind != "member":
                 self.issue(primary, self.holders[-2])
 
-    def copy_to(self, cluster: Cluster, rng: random.Random) -> "Run":
+    def copy_to(self, cluster: Cluster, rng: random.Random) -> Run:
         """Return a run that starts with these holders, on a copy of the cluster."""
         copies = {holder: copy.copy(holder) for holder in self.holders}
         for holder in copies.values():

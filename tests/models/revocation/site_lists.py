@@ -33,7 +33,7 @@ class Allow:
     person: str
     grant_id: str
     head: JournalHead
-    after: list["Removal"]
+    after: list[Removal]
     is_first_list: bool
 
 
@@ -72,7 +72,7 @@ class Sites:
         for site in SITES[:-1]:
             self._start_list(primary, site, "")
 
-    def copy_to(self, cluster: Cluster, rng: random.Random, trace: list[str]) -> "Sites":
+    def copy_to(self, cluster: Cluster, rng: random.Random, trace: list[str]) -> Sites:
         return Sites(cluster, rng, trace, list(self.phones), list(self.allows))
 
     # Operations. A primary may refuse any of them.

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 class CompromisedMember:
     """Replaces one member's gossip with replayed and forged statements."""
 
-    def __init__(self, world: "World") -> None:
+    def __init__(self, world: World) -> None:
         self.world = world
         self.node = world.members[-1]
         self._played: dict[str, int] = {}
@@ -58,7 +58,7 @@ class CompromisedMember:
         host = self.world.holder_hosts[int(rng.random() * len(self.world.holder_hosts))]
         return (ForgedHeartbeat("", host, 1_000_000, 1, left=rng.random() < 0.5),)
 
-    def _forged_or_replayed_head(self, world: "World") -> SignedJournalHead | None:
+    def _forged_or_replayed_head(self, world: World) -> SignedJournalHead | None:
         """Return a forged or replayed statement of the primary's journal position, or None."""
         rng, recorded = world.rng, self._heads
         if rng.random() < 0.3:

@@ -14,16 +14,16 @@ if TYPE_CHECKING:
 class ConvergenceChecker:
     """Checks the invariants that must hold once all simulated faults have healed."""
 
-    def __init__(self, world: "World", oracle: "Oracle") -> None:
+    def __init__(self, world: World, oracle: Oracle) -> None:
         self.world = world
         self.oracle = oracle
         self.fail = oracle.fail
 
-    def list_surviving_key_holders(self) -> list["Node"]:
+    def list_surviving_key_holders(self) -> list[Node]:
         """Return the CA key holders (primary and standbys) that are not destroyed or revoked."""
         return [node for node in self.world.holders if not self.world.is_destroyed_or_revoked(node)]
 
-    def check_group_has_one_primary(self, nodes: list["Node"]) -> None:
+    def check_group_has_one_primary(self, nodes: list[Node]) -> None:
         """Check that a connected group of nodes has exactly one primary (invariant 8)."""
         nodes = [node for node in nodes if node.up and not self.world.is_destroyed_or_revoked(node)]
         serving = [node for node in nodes if node.serving]
@@ -32,7 +32,7 @@ class ConvergenceChecker:
         if not serving and any(self._can_take_over(node, nodes) for node in nodes):
             self.fail(8, f"no primary among {[node.host for node in nodes]}")
 
-    def _can_take_over(self, node: "Node", nodes: list["Node"]) -> bool:
+    def _can_take_over(self, node: Node, nodes: list[Node]) -> bool:
         """Return whether `node` may take over, having every journal entry known to `nodes`."""
         shown = max(self.oracle.knowledge[other.host].head for other in nodes)
         own = max((other.disk.head.version for other in nodes if other.disk.head), default=shown)
@@ -67,7 +67,7 @@ class ConvergenceChecker:
                 self.fail(8, f"{node.host} follows {leader}, not {primary.host}")
         self._check_no_data_lost(primary)
 
-    def _check_no_data_lost(self, primary: "Node") -> None:
+    def _check_no_data_lost(self, primary: Node) -> None:
         promised = self._rows_that_must_survive()
         for node in self.list_surviving_key_holders():
             book = node.disk.ledger
@@ -97,7 +97,7 @@ class ConvergenceChecker:
             row.hash: row for row in self.oracle.acked if row.hash not in self.oracle.exempt_hashes
         }
 
-    def _check_invites_used_once(self, primary: "Node") -> None:
+    def _check_invites_used_once(self, primary: Node) -> None:
         """Check that only the first redeemer of each invite is active (invariant 9)."""
         uses: dict[str, list[tuple[tuple[object, ...], str]]] = {}
         joined, revoked = set(), set()

@@ -79,7 +79,7 @@ class StateReceivedByNode:
 class Oracle:
     """Observes a simulation and checks its invariants."""
 
-    def __init__(self, world: "World") -> None:
+    def __init__(self, world: World) -> None:
         self.world = world
         self.measuring = False
         timing = world.rules.timing
@@ -102,7 +102,7 @@ class Oracle:
 
     # Messages that nodes received.
 
-    def on_node_started(self, node: "Node") -> None:
+    def on_node_started(self, node: Node) -> None:
         """Clear the oracle's record of what the restarted node had held only in memory."""
         memory = self.knowledge[node.host]
         memory.rivals.clear()
@@ -111,19 +111,17 @@ class Oracle:
         if node.election.is_serving_as_primary:
             memory.serving_since = self.world.net.now
 
-    def on_clean_stop(self, node: "Node") -> None:
+    def on_clean_stop(self, node: Node) -> None:
         """Allow a node to return as a caretaker, unless it was cut off before it stopped."""
         if not self._is_isolated(node) or self._are_rivals_down(node):
             self.knowledge[node.host].clean_stop = True
 
-    def _are_rivals_down(self, node: "Node") -> bool:
+    def _are_rivals_down(self, node: Node) -> bool:
         memory = self.knowledge[node.host]
         rivals = node.election_inputs().get_key_holders_except(node.host)
         return memory.vouched or rivals <= memory.stopped.keys()
 
-    def on_election_state_lost(
-        self, node: "Machine", election_state: PersistedElectionState
-    ) -> None:
+    def on_election_state_lost(self, node: Machine, election_state: PersistedElectionState) -> None:
         """Roll back the oracle's record for a node that crashed with unsaved election state."""
         memory = self.knowledge[node.host]
         memory.load_attendance(election_state)
@@ -132,7 +130,7 @@ class Oracle:
             election_state.head_term, election_state.head_sequence
         )
 
-    def record_incoming_message(self, node: "Node", observation: PeerObservation) -> None:
+    def record_incoming_message(self, node: Node, observation: PeerObservation) -> None:
         """Record a message that is about to reach a node's election."""
         memory = self.knowledge[node.host]
         memory.last_contact_ms = self.world.net.now
@@ -170,7 +168,7 @@ class Oracle:
         elif memory.stopped.get(claim.host) != claim.life:
             memory.stopped.pop(claim.host, None)
 
-    def check_invariants_after_message(self, node: "Node") -> None:
+    def check_invariants_after_message(self, node: Node) -> None:
         """Check a node's term and known journal head after a message (invariants 1 and 2)."""
         election, memory = node.election, self.knowledge[node.host]
         if election.highest_head < memory.accepted:
@@ -187,13 +185,13 @@ class Oracle:
                 if mine and theirs:
                     self.fail(1, f"{node.host} and {other.host} both serve {election.term}")
 
-    def on_revocations_received(self, node: "Node", revoked: frozenset[str]) -> None:
+    def on_revocations_received(self, node: Node, revoked: frozenset[str]) -> None:
         """Record the revocations that a member received in a bundle."""
         self.knowledge[node.host].revoked |= revoked
 
     # Actions that nodes took.
 
-    def on_phase_changed(self, node: "Node", change: PhaseChangedEffect) -> None:
+    def on_phase_changed(self, node: Node, change: PhaseChangedEffect) -> None:
         """Check a node's change of election phase."""
         memory, election, now = self.knowledge[node.host], node.election, self.world.net.now
         if change.after in SERVING and change.before not in SERVING:
@@ -205,7 +203,7 @@ class Oracle:
         if change.after in SERVING and node.locked:
             self.fail(5, f"{node.host} serves with a locked key")
 
-    def _check_demotion_was_justified(self, node: "Node", change: PhaseChangedEffect) -> None:
+    def _check_demotion_was_justified(self, node: Node, change: PhaseChangedEffect) -> None:
         """Check that a primary stepped down only because another live primary exists.
 
         This covers invariants 6 and 7.
@@ -219,7 +217,7 @@ class Oracle:
             return
         self.fail(7, f"{node.host} gave up term {term} without a rival: {change.detail}")
 
-    def check_promotion_invariants(self, node: "Node", promotion: PromoteEffect) -> None:
+    def check_promotion_invariants(self, node: Node, promotion: PromoteEffect) -> None:
         """Check a promotion to primary before the node writes a journal row in the new term."""
         election, memory, world = node.election, self.knowledge[node.host], self.world
         if promotion.term <= memory.term:
@@ -243,15 +241,15 @@ class Oracle:
         memory.vouched = promotion.cause == "operator"
         world.log(node, f"promotes from {election.phase}")
 
-    def _is_isolated(self, node: "Node") -> bool:
+    def _is_isolated(self, node: Node) -> bool:
         contact_ms = self.knowledge[node.host].last_contact_ms
         return contact_ms < 0 or self.world.net.now - contact_ms > self.world.rules.timing.grace_ms
 
-    def _is_two_node_mesh(self, node: "Node") -> bool:
+    def _is_two_node_mesh(self, node: Node) -> bool:
         """Return whether the node's roster has exactly two nodes."""
         return len(self.world.hosts) - len(self.world.get_revoked_hostnames(node.disk.revoked)) == 2
 
-    def _check_standby_may_promote(self, node: "Node", promotion: PromoteEffect) -> None:
+    def _check_standby_may_promote(self, node: Node, promotion: PromoteEffect) -> None:
         memory, world = self.knowledge[node.host], self.world
         forced = node.election.is_promotion_requested(node.clock()) and world.forced
         ledger = node.disk.ledger
@@ -270,7 +268,7 @@ class Oracle:
         if world.rules.mode == "manual":
             self.fail(5, f"{node.host} promotes by itself in manual mode")
 
-    def _check_no_reachable_primary(self, node: "Node", promotion: PromoteEffect) -> None:
+    def _check_no_reachable_primary(self, node: Node, promotion: PromoteEffect) -> None:
         """Check that a node does not replace a primary that it can reach (invariant 10)."""
         if promotion.cause == "operator":
             return
@@ -289,7 +287,7 @@ class Oracle:
             ):
                 self.fail(10, f"{node.host} promotes although it can hear {other.host}")
 
-    def _check_failover_was_needed(self, node: "Node", promotion: PromoteEffect) -> None:
+    def _check_failover_was_needed(self, node: Node, promotion: PromoteEffect) -> None:
         """Check that no failover replaces a healthy primary that others can reach (invariant 11).
 
         A fault of the standby itself (its link, listener or disk, or a pause) must not cause a
@@ -312,12 +310,12 @@ class Oracle:
             world.needless_failovers += 1
             self.fail(11, f"{node.host} takes over from {primary.host}, which all others can reach")
 
-    def on_heartbeat_signed(self, node: "Node", term: int) -> None:
+    def on_heartbeat_signed(self, node: Node, term: int) -> None:
         """Check that a heartbeat's signer has an unlocked CA key and is in the latest term."""
         if node.locked or term < self.knowledge[node.host].term:
             self.fail(1, f"{node.host} signs in term {term}, locked or outranked")
 
-    def on_journal_head_published(self, node: "Node", head: SignedJournalHead) -> None:
+    def on_journal_head_published(self, node: Node, head: SignedJournalHead) -> None:
         """Check a journal head that a primary has signed and published."""
         memory = self.knowledge[node.host]
         if head.version < memory.head:
@@ -329,7 +327,7 @@ class Oracle:
         if known != head.hash:
             self.fail(2, f"{node.host} publishes two hashes for {head.version}")
 
-    def _check_head_is_replicated(self, node: "Node", head: SignedJournalHead) -> None:
+    def _check_head_is_replicated(self, node: Node, head: SignedJournalHead) -> None:
         """Check that a published journal head is replicated.
 
         Otherwise no standby could take over.
@@ -346,7 +344,7 @@ class Oracle:
             if follows_ms >= 2 * self.direct_ms and other.election.phase in STANDBY:
                 self.fail(8, f"{node.host} publishes {head.version}, which {other.host} lacks")
 
-    def on_rows_written(self, node: "Node", rows: list[SimJournalRow]) -> None:
+    def on_rows_written(self, node: Node, rows: list[SimJournalRow]) -> None:
         """Check the journal rows that a node has written as primary."""
         memory, election = self.knowledge[node.host], node.election
         if rows[0].term < memory.term:
@@ -362,14 +360,14 @@ class Oracle:
             self.fail(5, f"{node.host} writes with a locked key")
         self._check_roster_invariants(node, rows)
 
-    def on_journal_rows_replicated(self, node: "Node") -> None:
+    def on_journal_rows_replicated(self, node: Node) -> None:
         """Check the journal rows that a standby has replicated, possibly after a fork."""
         memory, ledger = self.knowledge[node.host], node.disk.ledger
         memory.term = max(memory.term, ledger.last_term)
         self.copied.update(row.hash for row in ledger.rows[-50:])
         self._check_roster_invariants(node, ledger.rows[-50:])
 
-    def _check_roster_invariants(self, node: "Node", rows: list[SimJournalRow]) -> None:
+    def _check_roster_invariants(self, node: Node, rows: list[SimJournalRow]) -> None:
         memory, ledger = self.knowledge[node.host], node.disk.ledger
         memory.revoked |= {
             row.fact.member_id for row in rows if isinstance(row.fact, MemberRevoked)
@@ -384,7 +382,7 @@ class Oracle:
                 if len(ledger.list_active_invite_redeemers(invite)) > 1:
                     self.fail(9, f"{node.host} has two redeemers of {invite}")
 
-    def check_only_one_primary_can_enroll(self, node: "Node") -> None:
+    def check_only_one_primary_can_enroll(self, node: Node) -> None:
         """Check that only one primary among mutually reachable nodes can enroll hosts.
 
         The enrolling primary must not be restricted, for example by caretaker mode.
@@ -398,7 +396,7 @@ class Oracle:
             if other is not node and self._both_primaries_should_have_met(node, other):
                 self.fail(1, f"{node.host} and {other.host} both enroll")
 
-    def _both_primaries_should_have_met(self, one: "Node", other: "Node") -> bool:
+    def _both_primaries_should_have_met(self, one: Node, other: Node) -> bool:
         """Return whether two primaries that may enroll hosts had time to discover each other.
 
         A primary that may not write signs no heartbeats, so members have nothing of it to relay.
@@ -430,7 +428,7 @@ class Oracle:
         """Record the journal rows whose write was acknowledged to a client."""
         self.acked.extend(rows)
 
-    def on_disk_lost(self, node: "Node", lost: "Disk") -> None:
+    def on_disk_lost(self, node: Node, lost: Disk) -> None:
         """Exempt the journal rows that existed only on a lost disk from the durability check."""
         memory = self.knowledge[node.host]
         kept = {

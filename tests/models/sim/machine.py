@@ -43,7 +43,7 @@ class Disk(msgspec.Struct):
     boots: int
     incarnation: int
 
-    def copy(self) -> "Disk":
+    def copy(self) -> Disk:
         """Return a copy of this disk's state, for use as a backup."""
         book = SimLedger(self.ledger.rows, self.ledger.archive.values())
         return Disk(
@@ -54,7 +54,7 @@ class Disk(msgspec.Struct):
 class Machine:
     """One simulated machine of the mesh: a CA key holder or an ordinary member."""
 
-    def __init__(self, world: "World", index: int, disk: Disk, *, key_holder: bool) -> None:
+    def __init__(self, world: World, index: int, disk: Disk, *, key_holder: bool) -> None:
         self.world = world
         self.index = index
         self.host = world.hosts[index]

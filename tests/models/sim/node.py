@@ -428,7 +428,7 @@ class Node(Machine):
                     self.world.nodes[sender], self.disk.ledger.find_newest_common_position(locator)
                 )
 
-    def _send_journal_page(self, other: "Node", after: JournalPosition) -> None:
+    def _send_journal_page(self, other: Node, after: JournalPosition) -> None:
         rows = tuple(self.disk.ledger.rows[after[0] :])
         head = SignedJournalHead(
             JournalTermAndSequence(rows[-1].term, rows[-1].sequence), rows[-1].hash, self.host

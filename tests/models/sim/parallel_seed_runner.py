@@ -30,7 +30,7 @@ class SimulationResults:
     needless_failovers: int = 0
     violations: list[tuple[int, str]] = field(default_factory=list)
 
-    def merge_results(self, other: "SimulationResults") -> None:
+    def merge_results(self, other: SimulationResults) -> None:
         """Add the results of another block."""
         self.seeds += other.seeds
         self.double_ms += other.double_ms

@@ -1,6 +1,6 @@
 """The election as release 0.4.0 runs it, for meshes of mixed versions."""
 
-from typing_extensions import override
+from typing import override
 
 from broker.common.units import Millis
 from broker.server.rules.failover_election.attendance import HostAbsenceTracker

@@ -25,7 +25,7 @@ class Gossip(NamedTuple):
     beats: tuple[PrimaryHeartbeat, ...]
     head: SignedJournalHead | None
 
-    def without_heartbeats_from(self, hosts: set[str]) -> "Gossip":
+    def without_heartbeats_from(self, hosts: set[str]) -> Gossip:
         """Return a copy without the leader heartbeats of `hosts`."""
         return Gossip(tuple(b for b in self.beats if b.primary not in hosts), self.head)
 

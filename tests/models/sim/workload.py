@@ -28,7 +28,7 @@ NOWHERE = NodeEndpoint("nowhere", (), 0, 0, "nowhere")
 class Workload:
     """Sends random client requests to randomly chosen CA key holders."""
 
-    def __init__(self, world: "World") -> None:
+    def __init__(self, world: World) -> None:
         self.world = world
         self._number = 0
         self.running = True
@@ -58,7 +58,7 @@ class Workload:
         else:
             self.revoke(node)
 
-    def enroll(self, node: "Node") -> None:
+    def enroll(self, node: Node) -> None:
         """Enroll a host with an invite that another primary may accept at the same time."""
         world, rng = self.world, self.world.rng
         if node.election.restriction(node.election_inputs(), node.clock()) != "full":
@@ -85,14 +85,14 @@ class Workload:
         )
         self._schedule_write_acknowledgment(node, rows)
 
-    def renew(self, node: "Node") -> None:
+    def renew(self, node: Node) -> None:
         """Renew a certificate."""
         member = self._pick_random_active_member(node)
         if member:
             fact = self._make_certificate_record(member, CertificateRenewed)
             self._schedule_write_acknowledgment(node, node.write(fact))
 
-    def revoke(self, node: "Node") -> None:
+    def revoke(self, node: Node) -> None:
         """Revoke a member."""
         member = self._pick_random_active_member(node)
         if member:
@@ -101,7 +101,7 @@ class Workload:
                 node, node.write(MemberRevoked(member, host, "lost"))
             )
 
-    def _pick_random_active_member(self, node: "Node") -> str:
+    def _pick_random_active_member(self, node: Node) -> str:
         book = node.disk.ledger
         paper = [
             m for m in book.joined if m[:2] == UNSIMULATED_ID_PREFIX and m not in node.disk.revoked
@@ -118,14 +118,14 @@ class Workload:
             return CertificateIssued(member, serial, member, at, later, later, b"")
         return CertificateRenewed(member, serial, member, at, later, later, b"", "")
 
-    def _schedule_write_acknowledgment(self, node: "Node", rows: list[SimJournalRow]) -> None:
+    def _schedule_write_acknowledgment(self, node: Node, rows: list[SimJournalRow]) -> None:
         """Acknowledge the journal rows after a write delay, if the node is still primary then."""
         net = self.world.net
         due = net.now + 5 + int(net.rng.random() * 50)
         net.at(due, node.index, self._acknowledge_if_still_primary, node, rows, node.life)
 
     def _acknowledge_if_still_primary(
-        self, node: "Node", rows: list[SimJournalRow], life: int
+        self, node: Node, rows: list[SimJournalRow], life: int
     ) -> None:
         if life == node.life and not node.write_blocker() and node.election.term == rows[0].term:
             self.world.oracle.on_write_acknowledged(rows)

@@ -20,7 +20,7 @@ def read_certificate_expiry(node: RealNode) -> int:
         found = x509.load_pem_x509_certificate(
             (get_live_certificate_dir(node) / "cert.pem").read_bytes()
         )
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0
     return int(found.not_valid_after_utc.timestamp())
 

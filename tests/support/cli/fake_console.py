@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
+from typing import override
 
 import msgspec
 
@@ -114,7 +115,8 @@ class _RequestHandler(BaseHTTPRequestHandler):
 
     do_GET = do_POST = do_PUT = do_DELETE = _serve  # noqa: N815 (the names http.server calls)
 
-    def address_string(self) -> str:  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def address_string(self) -> str:
         """Return a fixed client name, because a Unix socket has no peer address."""
         return "local"
 

@@ -10,7 +10,6 @@ import select
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TypeVar
 
 from broker.common.errors import DeadlineError
 from broker.common.runtime.metrics import MetricsRecorder
@@ -22,7 +21,6 @@ from tests.support.workers.replication_wait import polling_without_delay
 from workers.console.service import ConsoleService
 from workers.shared.httpserver.limits import HTTPServerLimits
 
-R = TypeVar("R", bound=Reply)
 JOB_POLL_S = 0.05
 JOB_POLLS_MAX = 1200
 STOP_TIMEOUT_S = 30
@@ -43,7 +41,7 @@ class InProcessRequester:
         self._identity = b""
         self.meter = MetricsRecorder()
 
-    async def ask(
+    async def ask[R: Reply](
         self,
         request: Request,
         kind: type[R],

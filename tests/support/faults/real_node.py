@@ -57,7 +57,7 @@ class RealNode:
         *more: str,
         environment: Mapping[str, str] | None = None,
         first: Sequence[str] = (),
-    ) -> "RealNode":
+    ) -> RealNode:
         """Create a mesh in a short temporary home on 127.0.0.1, with `more` settings.
 
         `first` holds extra arguments for `certmesh init`.
@@ -79,7 +79,7 @@ class RealNode:
         address: str,
         *more: str,
         environment: Mapping[str, str] | None = None,
-    ) -> "RealNode":
+    ) -> RealNode:
         """Join a new node to this running node's mesh, on the same ports of another address."""
         invite = str(self.certmesh("invite", "create", name)["invite"])
         node = RealNode(
@@ -105,7 +105,7 @@ class RealNode:
 
     def run(
         self, *args: str, timeout: float = 60, text: str = ""
-    ) -> "subprocess.CompletedProcess[str]":
+    ) -> subprocess.CompletedProcess[str]:
         """Run a `certmesh` command with --json and `text` on standard input."""
         command = [sys.executable, "-m", "broker.cli", "--home", str(self.home), "--no-input"]
         return subprocess.run(
@@ -198,7 +198,7 @@ def _is_changing_state(program: SupervisedProgram) -> bool:
         return program.state == "STARTING"
     try:
         return not Path(f"/proc/{program.pid}/cmdline").read_bytes()  # empty once it exits
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return True
 
 

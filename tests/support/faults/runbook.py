@@ -111,7 +111,7 @@ class RunbookRunner:
         )
         return result.stdout
 
-    def run_command_unchecked(self, machine: str, *args: str) -> "subprocess.CompletedProcess[str]":
+    def run_command_unchecked(self, machine: str, *args: str) -> subprocess.CompletedProcess[str]:
         """Run a command without checking its exit status."""
         home = self.home(machine)
         program, *rest = [self.invite if word == "INVITE" else word for word in args]

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -25,13 +25,11 @@ ROOT = Path(__file__).parents[3]
 COMMAND_S = 60.0
 CONSOLE_MS = 3_000
 
-R = TypeVar("R", bound=msgspec.Struct)
-
 
 class LabHost:
     """A lab host. Commands run in its namespaces, and its home survives a power-off."""
 
-    def __init__(self, lab: "Lab", name: str, address: str, home: Path) -> None:
+    def __init__(self, lab: Lab, name: str, address: str, home: Path) -> None:
         self._lab = lab
         self._pid: int | None = None
         self.name = name
@@ -47,7 +45,7 @@ class LabHost:
     def network_namespace(self) -> Path:
         return Path(f"/proc/{self._pid}/ns/net")
 
-    def with_home(self, home: Path) -> "LabHost":
+    def with_home(self, home: Path) -> LabHost:
         """Return a second node on this host, which is valid until the host is powered off."""
         other = copy.copy(self)
         other.home = home
@@ -64,7 +62,7 @@ class LabHost:
 
     def execute(
         self, *argv: str, text: str = "", timeout: float = COMMAND_S
-    ) -> "subprocess.CompletedProcess[str]":
+    ) -> subprocess.CompletedProcess[str]:
         """Run a command to completion with `text` on its standard input.
 
         Raises:
@@ -75,7 +73,7 @@ class LabHost:
         return subprocess.CompletedProcess(argv, process.returncode, out, err)
 
     @contextmanager
-    def background(self, *argv: str) -> Iterator["subprocess.Popen[str]"]:
+    def background(self, *argv: str) -> Iterator[subprocess.Popen[str]]:
         """Run a command in the background, and kill it on exit if it is still running."""
         with self._spawn_in_namespaces(argv, stderr=None) as process:
             yield process
@@ -88,7 +86,7 @@ class LabHost:
 
     def run(
         self, *arguments: str, text: str = "", timeout: float = COMMAND_S
-    ) -> "subprocess.CompletedProcess[str]":
+    ) -> subprocess.CompletedProcess[str]:
         """Run a certmesh command with --json and return the completed process."""
         node = ("--home", str(self.home), "--operator", "lab", "--no-input")
         command = (sys.executable, "-m", "broker.cli", *node)
@@ -113,7 +111,7 @@ class LabHost:
         status: dict[str, Any] = json.loads(done.stdout) if done.stdout else {}
         return status
 
-    def ask(self, path: str, kind: type[R]) -> R:
+    def ask[R: msgspec.Struct](self, path: str, kind: type[R]) -> R:
         """GET `path` from the node's console, whose Unix socket is reachable from the test process.
 
         Raises:
@@ -190,7 +188,7 @@ class LabHost:
     @contextmanager
     def _spawn_in_namespaces(
         self, argv: Sequence[str], stderr: int | None
-    ) -> Iterator["subprocess.Popen[str]"]:
+    ) -> Iterator[subprocess.Popen[str]]:
         assert self._pid is not None, f"{self.name} is powered off"
         entry = ("nsenter", f"--target={self._pid}", "--net", "--uts", "--pid", "--mount", "--")
         with subprocess.Popen(

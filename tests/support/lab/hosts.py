@@ -18,7 +18,6 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -46,8 +45,6 @@ HOSTS = ("atlas", "birch", "cedar")
 NETWORK = "10.77.0"
 REPLY_TIMEOUT_S = 30.0
 CLOSE_S = 20.0
-
-T = TypeVar("T")
 
 
 class LabError(Exception):
@@ -85,7 +82,7 @@ class Lab:
 
     @classmethod
     @contextmanager
-    def open(cls, hosts: Sequence[str] = HOSTS, seed: int = 1) -> Iterator["Lab"]:
+    def open(cls, hosts: Sequence[str] = HOSTS, seed: int = 1) -> Iterator[Lab]:
         """Boot hosts with the given names, and remove them completely on exit."""
         home = Path(tempfile.mkdtemp(prefix="cml-", dir="/tmp"))
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -124,7 +121,7 @@ class Lab:
         host.power_on()
         return host
 
-    def run_on_hosts_concurrently(
+    def run_on_hosts_concurrently[T](
         self, task: Callable[[LabHost], T], hosts: Sequence[str] = ()
     ) -> list[T]:
         """Call `task` concurrently for the named hosts (default: all) and return the results."""
@@ -208,7 +205,7 @@ class Lab:
 
 def _start_ethernet_switch_process(
     control: socket.socket, seed: int, home: Path
-) -> "subprocess.Popen[bytes]":
+) -> subprocess.Popen[bytes]:
     arguments = (str(control.fileno()), str(seed), str(home))
     return subprocess.Popen(
         (*OWN_NAMESPACES, sys.executable, "-m", "tests.support.lab.switch", *arguments),
@@ -221,7 +218,7 @@ def _start_ethernet_switch_process(
     )
 
 
-def _wait_or_kill(outer: "subprocess.Popen[bytes]") -> None:
+def _wait_or_kill(outer: subprocess.Popen[bytes]) -> None:
     try:
         outer.wait(CLOSE_S)
     except subprocess.TimeoutExpired:

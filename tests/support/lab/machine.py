@@ -47,12 +47,12 @@ class BootError(Exception):
 class BootedHost:
     """A booted host: its `unshare` process, init PID and TAP descriptor."""
 
-    outer: "subprocess.Popen[bytes]"
+    outer: subprocess.Popen[bytes]
     pid: int
     tap_fd: int
 
     @classmethod
-    def boot(cls, host: str, address: str, hosts_file: Path) -> "BootedHost":
+    def boot(cls, host: str, address: str, hosts_file: Path) -> BootedHost:
         """Boot a host that runs only its init process.
 
         Raises:
@@ -77,7 +77,7 @@ class BootedHost:
                     pipe.close()
 
     @classmethod
-    def _attach_tap_device(cls, outer: "subprocess.Popen[bytes]") -> "BootedHost":
+    def _attach_tap_device(cls, outer: subprocess.Popen[bytes]) -> BootedHost:
         assert outer.stdin is not None
         assert outer.stdout is not None
         _expect_output_line(outer.stdout, b"made")

@@ -30,7 +30,7 @@ def build_provider_command(issuer: str, directory: Path) -> tuple[str, ...]:
 
 
 @contextmanager
-def start_here(*command: str) -> Iterator["subprocess.Popen[str]"]:
+def start_here(*command: str) -> Iterator[subprocess.Popen[str]]:
     with subprocess.Popen(
         command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True
     ) as process:
@@ -72,7 +72,7 @@ class Laptop:
         )
         (home / "xdg-open").chmod(0o755)
 
-    def run(self, *command: str, person: str = "alice") -> "subprocess.CompletedProcess[str]":
+    def run(self, *command: str, person: str = "alice") -> subprocess.CompletedProcess[str]:
         """Run a command, and visit the URL that a device flow prints. `stdout` has all output."""
         variables = (f"{name}={value}" for name, value in self.environment.items())
         prefix = ("env", "-i", *variables, f"LOGIN_AS={person}", "timeout", str(TIMEOUT_S))
@@ -84,7 +84,7 @@ class Laptop:
                     self.run("xdg-open", match[1], person=person)
             return subprocess.CompletedProcess(command, process.wait(), "".join(lines))
 
-    def try_step(self, *words: str, person: str = "alice") -> "subprocess.CompletedProcess[str]":
+    def try_step(self, *words: str, person: str = "alice") -> subprocess.CompletedProcess[str]:
         return self.run(self._step, *words, person=person)
 
     def step(self, *words: str, person: str = "alice") -> str:
@@ -109,7 +109,7 @@ class Laptop:
         self.run("ssh-add", "-D")
         self.step("ssh", "login", *options, person=person)
 
-    def ssh(self, target: str, *options: str) -> "subprocess.CompletedProcess[str]":
+    def ssh(self, target: str, *options: str) -> subprocess.CompletedProcess[str]:
         """Run `true` on a host, with only the agent's keys and without any prompt."""
         settings = (
             *(

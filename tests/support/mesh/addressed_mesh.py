@@ -9,12 +9,12 @@ from msgspec.structs import replace
 from broker.common.clock import wall_clock_s
 from broker.common.errors import MeshError, PeerUnreachableError
 from broker.server.subsystems import _replace_settings
-from broker.wire.base import Ack, Request, copy_fields
+from broker.wire.base import Ack, Reply, Request, copy_fields
 from broker.wire.cluster import failover_probes as probes
 from broker.wire.hosts import roster
 from broker.wire.ids import Service
 from broker.wire.node import NodeEndpoint
-from tests.support.mesh.in_process_mesh import InProcessMesh, InProcessNode, R
+from tests.support.mesh.in_process_mesh import InProcessMesh, InProcessNode
 from workers.failover import probe_rules
 from workers.heartbeat.heartbeat_rules import build_heartbeat
 
@@ -83,7 +83,7 @@ class AddressedMesh(InProcessMesh):
             except MeshError as error:
                 answers[target] = error
         best = probe_rules.select_best_probe_result_per_host(
-            map(probe_rules.make_probe_result, answers, answers.values())
+            map(probe_rules.make_probe_result, answers, answers.values(), strict=True)
         )
         results = tuple(
             probe_rules.mark_probe_result_if_unreachable(r, plan, answers) for r in best
@@ -113,7 +113,7 @@ class AddressedMesh(InProcessMesh):
     def _get_peer(self, node: InProcessNode) -> roster.AuthenticatedPeer:
         return replace(node.peer, address=node.broker.settings.node.addresses[0])
 
-    def _send_request_to_peer(
+    def _send_request_to_peer[R: Reply](
         self, node: InProcessNode, target: NodeEndpoint, request: Request, kind: type[R]
     ) -> R:
         if not self._find_working_address(node, target):

@@ -77,7 +77,7 @@ class RestoreTarget:
     paths: Paths
 
     @classmethod
-    def create_empty(cls, directory: Path, settings: Settings) -> "RestoreTarget":
+    def create_empty(cls, directory: Path, settings: Settings) -> RestoreTarget:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         return cls(settings, resolve_node_paths(directory / "certmesh.toml", settings))
 

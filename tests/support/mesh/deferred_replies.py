@@ -1,7 +1,6 @@
 """Waits for broker replies that depend on a background thread."""
 
 import secrets
-from typing import TypeVar
 
 from broker.client.protocol import error_from_fault
 from broker.server.engine.core.dispatch import OutgoingReply
@@ -10,10 +9,10 @@ from broker.wire.ids import Service
 from tests.support.mesh.in_process_broker import InProcessBroker
 from tests.support.polling import eventually
 
-R = TypeVar("R", bound=Reply)
 
-
-def wait_for_deferred_reply(broker: InProcessBroker, request: Request, kind: type[R]) -> R:
+def wait_for_deferred_reply[R: Reply](
+    broker: InProcessBroker, request: Request, kind: type[R]
+) -> R:
     """Send an admin API request and wait for the reply that follows its background job."""
     identity, request_id = broker.register_worker(Service.CONSOLE), secrets.token_bytes(16)
     replies = [

@@ -51,7 +51,7 @@ class FailoverDrillTestMesh:
     @classmethod
     def create(
         cls, home: Path, *, credential: bool = True, outside: ExternalRoot | None = None
-    ) -> "FailoverDrillTestMesh":
+    ) -> FailoverDrillTestMesh:
         """Create a mesh named `home`. The primary has no certificate of its own yet."""
         home.mkdir(parents=True, exist_ok=True)
         (home / "certmesh.toml").write_text(SETTINGS)
@@ -66,7 +66,7 @@ class FailoverDrillTestMesh:
         return cls(paths, settings)
 
     @classmethod
-    def create_with_members(cls, home: Path) -> "FailoverDrillTestMesh":
+    def create_with_members(cls, home: Path) -> FailoverDrillTestMesh:
         """Create a mesh with a standby and a member that have certificates."""
         mesh = cls.create(home)
         mesh.enroll("nas", "aa" * 16, "standby")

@@ -5,7 +5,7 @@ import secrets
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
@@ -38,7 +38,6 @@ from tests.support.mesh.mesh_params import create_mesh_params
 from tests.support.open_ledgers import close_after_test
 
 PASSPHRASE = "thickness islamic barman banknote"
-R = TypeVar("R", bound=Reply)
 
 
 def make_broker_settings(**sections: Any) -> Settings:
@@ -73,7 +72,7 @@ class InProcessBroker:
     @classmethod
     def create_with_new_mesh(
         cls, home: Path, *, approval: bool = False, **sections: Any
-    ) -> "InProcessBroker":
+    ) -> InProcessBroker:
         """Create a mesh named `home` and open its broker."""
         settings = make_broker_settings(**sections)
         paths = resolve_node_paths(home / "certmesh.toml", settings)
@@ -105,14 +104,14 @@ class InProcessBroker:
         self.send(identity, ready, WorkerRegistered)
         return identity
 
-    def ask(self, service: Service, request: Request, kind: type[R]) -> R:
+    def ask[R: Reply](self, service: Service, request: Request, kind: type[R]) -> R:
         """Send a request as a worker of `service`, registering the worker first if necessary."""
         identity = self._identities.get(service, b"")
         if self.subsystems.processes.workers.get_worker_service(identity) is None:
             identity = self._identities[service] = self.register_worker(service)
         return self.send(identity, request, kind)
 
-    def send(
+    def send[R: Reply](
         self, identity: bytes, request: Request, kind: type[R], request_id: bytes | None = None
     ) -> R:
         """Send a request as `identity` and return the reply.

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 import msgspec
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -114,7 +114,6 @@ from tests.support.open_ledgers import close_after_test
 from workers.failover.probe_rules import add_failure, build_twin_result, make_probe_result
 from workers.heartbeat.heartbeat_rules import build_heartbeat, omit_unneeded_reports
 
-R = TypeVar("R", bound=Reply)
 STEP_MS = 500
 PLACEHOLDER_PEER = AuthenticatedPeer("", "nobody", "", UnixSeconds(0))
 TIMERS = {
@@ -186,11 +185,11 @@ class InProcessNode:
     deployments: tuple[DeploymentReport, ...] = ()
     local_names: tuple[str, ...] = ()
 
-    def ask(self, service: Service, request: Request, kind: type[R]) -> R:
+    def ask[R: Reply](self, service: Service, request: Request, kind: type[R]) -> R:
         """Send a request to this node's broker and return the reply."""
         return self.broker.ask(service, request, kind)
 
-    def receive(self, request: Request, kind: type[R]) -> R:
+    def receive[R: Reply](self, request: Request, kind: type[R]) -> R:
         """Deliver another node's request as JSON, through the code of this node's gateway."""
         return gateway.deliver(request, lambda built: self.ask(Service.GATEWAY, built, kind))
 
@@ -273,7 +272,7 @@ class InProcessMesh:
         self.clock.patches.enter_context(fake_interfaces.install())
 
     @classmethod
-    def open(cls, home: Path, clock: FakeClock, *hosts: str, **sections: Any) -> "InProcessMesh":
+    def open(cls, home: Path, clock: FakeClock, *hosts: str, **sections: Any) -> InProcessMesh:
         """Create the mesh on `atlas` and enroll `hosts`."""
         mesh = cls(home, clock, sections={**TIMERS, **sections})
         (home / "atlas").mkdir()
@@ -513,7 +512,7 @@ class InProcessMesh:
     def _list_running_nodes(self) -> list[InProcessNode]:
         return [node for node in self.nodes.values() if not node.down]
 
-    def _send_request_to_peer(
+    def _send_request_to_peer[R: Reply](
         self, node: InProcessNode, target: NodeEndpoint, request: Request, kind: type[R]
     ) -> R:
         if not self.can_reach(node.host, target.host):

@@ -2,7 +2,6 @@
 
 import secrets
 from pathlib import Path
-from typing import TypeVar
 
 from broker.client.protocol import error_from_fault
 from broker.common.errors import MeshError, PeerUnreachableError
@@ -27,7 +26,6 @@ from tests.support.mesh.in_process_broker import PASSPHRASE, InProcessBroker
 from tests.support.mesh.in_process_mesh import InProcessMesh, InProcessNode
 from tests.support.polling import eventually
 
-R = TypeVar("R", bound=Reply)
 SECOND_PASSPHRASE = "barman banknote islamic"
 
 
@@ -62,7 +60,7 @@ def finish_background_job(broker: InProcessBroker) -> list[OutgoingReply]:
     return outgoing
 
 
-def unwrap_single_reply(outgoing: list[OutgoingReply], kind: type[R]) -> R:
+def unwrap_single_reply[R: Reply](outgoing: list[OutgoingReply], kind: type[R]) -> R:
     """Return the only reply. An error reply is raised as a `MeshError`."""
     (entry,) = outgoing
     if isinstance(entry.reply, ErrorReply):

@@ -2,7 +2,7 @@
 
 import secrets
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from broker.client.protocol import error_from_fault
 from broker.server.dispatch_hooks import build_dispatcher
@@ -18,7 +18,6 @@ from broker.wire.processes.liveness import (
 from tests.support.mesh.in_process_broker import InProcessBroker
 
 SERVICE_UID, GATEWAY_UID = 901, 902
-R = TypeVar("R", bound=Reply)
 
 
 class PeerCredentialHarness:
@@ -29,7 +28,7 @@ class PeerCredentialHarness:
         uids = {s: GATEWAY_UID if s is Service.GATEWAY else SERVICE_UID for s in Service}
         self.dispatcher = build_dispatcher(self.broker.subsystems, ServiceUIDAllowlist(uids))
 
-    def send(
+    def send[R: Reply](
         self, request: Request, kind: type[R], *, uid: int, pid: int, identity: bytes = b"one"
     ) -> R:
         """Send a request from this UID and PID and return the reply. Error replies are raised."""

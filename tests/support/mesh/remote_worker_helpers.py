@@ -24,7 +24,7 @@ ZmqContext = zmq.Context["zmq.Socket[bytes]"]
 
 def connect_curve_dealer_socket(
     broker: ThreadedBroker, context: ZmqContext, pair: CurveKeyPair, identity: bytes
-) -> "zmq.Socket[bytes]":
+) -> zmq.Socket[bytes]:
     """Return a DEALER socket that is connecting to the broker with this CURVE key pair."""
     port, server_key = broker.wait_for_remote_worker_port()
     dealer = sockets.create_remote_dealer(context, pair, server_key, identity)
@@ -32,7 +32,7 @@ def connect_curve_dealer_socket(
     return dealer
 
 
-def send_request(dealer: "zmq.Socket[bytes]", request: Request) -> bytes:
+def send_request(dealer: zmq.Socket[bytes], request: Request) -> bytes:
     """Wait until the socket is connected, send a request, and return the request ID."""
     eventually(lambda: dealer.poll(0, zmq.POLLOUT))
     request_id = secrets.token_bytes(16)
@@ -40,7 +40,7 @@ def send_request(dealer: "zmq.Socket[bytes]", request: Request) -> bytes:
     return request_id
 
 
-def send_and_receive_reply(dealer: "zmq.Socket[bytes]", request: Request) -> object:
+def send_and_receive_reply(dealer: zmq.Socket[bytes], request: Request) -> object:
     request_id = send_request(dealer, request)
     assert dealer.poll(PATIENCE_MS), "no answer"
     answer = decode_reply_envelope(dealer.recv_multipart())

@@ -3,9 +3,7 @@
 import secrets
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, TypeVar
-
-from typing_extensions import override
+from typing import Any, override
 
 from broker.client.protocol import error_from_fault
 from broker.common.clock import wall_clock_s
@@ -59,8 +57,6 @@ from tests.support.mesh.in_process_mesh import (
 )
 from tests.support.polling import eventually
 
-R = TypeVar("R", bound=Reply)
-
 
 def exception_from_error_reply(fault: ErrorReply) -> MeshError:
     """Convert an error reply to the matching `MeshError`."""
@@ -86,7 +82,7 @@ class RolloverMesh(InProcessMesh):
     request_id: bytes
 
     @classmethod
-    def begin(cls, home: Path, clock: FakeClock, *hosts: str, **sections: Any) -> "RolloverMesh":
+    def begin(cls, home: Path, clock: FakeClock, *hosts: str, **sections: Any) -> RolloverMesh:
         """Create a mesh of `atlas` and `hosts`."""
         mesh = cls.open(home, clock, *hosts, renewal={"attempt_every": "10s"}, **sections)
         assert isinstance(mesh, RolloverMesh)
@@ -112,7 +108,7 @@ class RolloverMesh(InProcessMesh):
                 self.renew(node)
 
     @override
-    def _send_request_to_peer(
+    def _send_request_to_peer[R: Reply](
         self, node: InProcessNode, target: NodeEndpoint, request: Request, kind: type[R]
     ) -> R:
         """Deliver a request only if each side trusts the other's root, as in mutual TLS."""

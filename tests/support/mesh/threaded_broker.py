@@ -11,7 +11,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Self, TypeVar, cast
+from typing import Any, Self, cast
 
 import zmq
 
@@ -34,7 +34,6 @@ from tests.support.mesh.in_process_broker import InProcessBroker
 from tests.support.polling import PATIENCE_S, eventually
 from tests.support.ports import reserve_ports
 
-T = TypeVar("T")
 LOOPBACK = "127.0.0.1"
 
 
@@ -114,7 +113,7 @@ class ThreadedBroker:
         self._wakeup.close()
         self._thread = None
 
-    def call_in_broker_thread(self, function: Callable[[Subsystems], T]) -> T:
+    def call_in_broker_thread[T](self, function: Callable[[Subsystems], T]) -> T:
         """Run a function on the subsystems in the broker's thread and return its result."""
         result: Future[T] = Future()
         broker = self.broker
@@ -176,7 +175,7 @@ class ThreadedBroker:
             }
         )
 
-    def _serve(self, started: "Future[None]") -> None:
+    def _serve(self, started: Future[None]) -> None:
         try:
             if self.broker is None:
                 self.broker = InProcessBroker.create_with_new_mesh(self._home, **self._sections)
@@ -193,7 +192,7 @@ class ThreadedBroker:
                 started.set_exception(error)
             raise
 
-    def _run_broker_loop(self, broker: InProcessBroker, started: "Future[None]") -> None:
+    def _run_broker_loop(self, broker: InProcessBroker, started: Future[None]) -> None:
         subsystems, paths = broker.subsystems, broker.paths
         subsystems.processes.grant_of = self.grants.get
         paths.run.mkdir(mode=0o700, exist_ok=True)

@@ -1,7 +1,7 @@
 """Helpers that authorize remote renewal workers at an in-process broker and act as them."""
 
 import secrets
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -27,7 +27,6 @@ from broker.wire.processes.work import Lease, LeaseWork, LeaseWorkReply, RenewMe
 from tests.support.mesh.in_process_broker import InProcessBroker, make_csr
 from tests.support.mesh.in_process_mesh import InProcessMesh, InProcessNode
 
-R = TypeVar("R", bound=Reply)
 KEY, OTHER_KEY = "aa" * 32, "bb" * 32
 SERVER_KEY = "cc" * 32
 PORT = 7644
@@ -44,7 +43,7 @@ def mark_remote_port_open(broker: InProcessBroker) -> None:
     port.listen, port.port, port.server_key = f"127.0.0.1:{PORT}", PORT, SERVER_KEY
 
 
-def send_request_as_curve_client(
+def send_request_as_curve_client[R: Reply](
     broker: InProcessBroker, key: str, request: Request, kind: type[R], route: bytes = b"r"
 ) -> R:
     """Send a request as the CURVE client with public key `key`, raising any error reply."""

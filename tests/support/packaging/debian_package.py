@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from contrib.packages import formats, targets, tree
+from contrib.packages import formats, released, targets, tree
 from tests.support import shared_files
 from tests.support.environment import ORIGINAL
 from tests.support.packaging.systemd_container import SystemdContainer, first_missing_tool
@@ -59,8 +59,7 @@ def build_last_release() -> bytes:
     """Return the Debian package of the last release, as its own tests built it."""
 
     def build(directory: Path) -> None:
-        archive = subprocess.check_output(("git", "archive", LAST_RELEASE), cwd=targets.CHECKOUT)
-        subprocess.run(("tar", "-x"), input=archive, cwd=directory, check=True)
+        released.export(LAST_RELEASE, directory)
         command = (sys.executable, "-c", _BUILD_RELEASE)
         # With this run's shared files, that release would pack our tree instead of its own.
         environment = {name: ORIGINAL[name] for name in ORIGINAL.keys() - {shared_files.VARIABLE}}

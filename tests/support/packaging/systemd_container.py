@@ -216,6 +216,6 @@ def _find_systemd_pid(starter: int) -> int:
     try:
         children = Path(f"/proc/{starter}/task/{starter}/children").read_text().split()
         name = Path(f"/proc/{children[0]}/comm").read_text().strip()
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return 0
     return int(children[0]) if name == "systemd" else 0

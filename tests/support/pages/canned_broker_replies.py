@@ -5,7 +5,7 @@ The replies use the real message classes and a fixed time, so screenshots are re
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, override
 
 from msgspec.structs import replace
 
@@ -445,7 +445,8 @@ class SampleMesh:
 class SampleMeshSeenByMember(SampleMesh):
     """The sample mesh as seen by a plain member, which knows only itself and the primary."""
 
-    def _make_status_view(self, _request: GetStatus) -> StatusView:  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def _make_status_view(self, _request: GetStatus) -> StatusView:
         desk = node(host="desk", role="member", ca="absent")
         own = replace(make_member_expiring_in("desk", 27.3), last_seen_at=None)
         return status(node=desk, members=(own,), member_count=1, own=own, standbys=(), outage=None)
@@ -457,14 +458,16 @@ class SampleMeshSeenByStandby(SampleMesh):
 
     is_primary: bool = False
 
-    def get_request_handlers(self) -> Mapping[type[Request], Callable[[Any], Reply]]:  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def get_request_handlers(self) -> Mapping[type[Request], Callable[[Any], Reply]]:
         """Return the request handlers, with the standby's view of failover."""
         return {
             **super().get_request_handlers(),
             ListStandbys: lambda _request: self._make_standbys_view(),
         }
 
-    def _make_status_view(self, request: GetStatus) -> StatusView:  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def _make_status_view(self, request: GetStatus) -> StatusView:
         term = 4 if self.is_primary else 3
         role: Role = "primary" if self.is_primary else "standby"
         seen = node(host="nas", role=role, term=term, sequence=len(self.rows))

@@ -51,7 +51,7 @@ class PublicCA:
         for number in range(intermediates):
             self._issuer = _sign(self._issuer, f"R{number}", 3650 * DAY_S)
 
-    def trust(self, directory: Path, monkeypatch) -> "PublicCA":
+    def trust(self, directory: Path, monkeypatch) -> PublicCA:
         """Make this the system's root, beside an unrelated older one."""
         (directory / "roots.pem").write_bytes(
             _sign(None, "Old", DAY_S, age_s=9).fullchain + self.root

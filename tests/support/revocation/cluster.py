@@ -9,12 +9,11 @@ import shutil
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TypeVar
+from typing import override
 from unittest import mock
 
 from cryptography import x509
 from msgspec.structs import replace
-from typing_extensions import override
 
 from broker.common.errors import MeshError, PeerUnreachableError
 from broker.common.runtime.paths import resolve_node_paths
@@ -48,7 +47,6 @@ from tests.support.mesh.in_process_broker import InProcessBroker, make_csr
 from tests.support.mesh.in_process_mesh import FakeClock, InProcessMesh, InProcessNode
 from tests.support.mesh.rollover_mesh import RolloverMesh
 
-R = TypeVar("R", bound=Reply)
 SETTLE_STEPS_MAX = 60
 DOWNTIME_MS = 5_000
 SECTIONS = {"acme": {"mode": "invited"}, "failover": {"tick": "1s", "grace": "4s", "stagger": "1s"}}
@@ -97,7 +95,7 @@ class Cluster(RolloverMesh):
     _crl_versions: dict[str, object]
 
     @classmethod
-    def create(cls, home: Path, clock: FakeClock, *, standby: bool) -> "Cluster":
+    def create(cls, home: Path, clock: FakeClock, *, standby: bool) -> Cluster:
         """Create the three-node mesh, with birch as a standby if `standby` is true."""
         home.mkdir(exist_ok=True)
         cluster = cls.open(home, clock, "birch", "cedar", **SECTIONS)
@@ -111,7 +109,7 @@ class Cluster(RolloverMesh):
         cluster.settle()
         return cluster
 
-    def copy_to(self, home: Path) -> "Cluster":
+    def copy_to(self, home: Path) -> Cluster:
         """Start a copy of this closed cluster, which takes far less time than creating one."""
         shutil.copytree(self.home, home)
         cluster = Cluster(home, self.clock, sections=self.sections)
@@ -223,7 +221,7 @@ class Cluster(RolloverMesh):
         return list_serials(crls.crl if crls else b"") & self.issued_serials
 
     @override
-    def _send_request_to_peer(
+    def _send_request_to_peer[R: Reply](
         self, node: InProcessNode, target: NodeEndpoint, request: Request, kind: type[R]
     ) -> R:
         """Deliver a request, and check mutual root trust only if `renewing` is set."""

@@ -57,8 +57,8 @@ class Holder:
     names: list[str]
     key: Key
     credential: Any = None
-    owner: "Holder | None" = None
-    certificates: list["Certificate"] = field(default_factory=list)
+    owner: Holder | None = None
+    certificates: list[Certificate] = field(default_factory=list)
 
 
 @dataclass(eq=False)

@@ -18,7 +18,7 @@ ANNOUNCEMENT = MDNSAnnouncement(
 class FakeMDNSBackend:
     """An mDNS backend whose state and failures the test controls."""
 
-    def __init__(self, factory: "FakeMDNSBackendFactory") -> None:
+    def __init__(self, factory: FakeMDNSBackendFactory) -> None:
         self.factory = factory
         self.alive = True
         self.moved = False

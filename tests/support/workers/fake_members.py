@@ -265,7 +265,7 @@ class FakeMembers:
             host = writer.get_extra_info("ssl_object").member
             while await self._handle_request(self.members[host], reader, writer):
                 pass
-        except (OSError, asyncio.IncompleteReadError, asyncio.CancelledError):
+        except OSError, asyncio.IncompleteReadError, asyncio.CancelledError:
             pass  # the client disconnected, or the server is stopping
         finally:
             if not writer.is_closing():  # after a second close, a TLS transport cannot be aborted

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from http import HTTPStatus
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Self, override
 
 import msgspec
 
@@ -182,10 +182,12 @@ class _FakeNodeServer(http.server.ThreadingHTTPServer):
         self.node = node
         super().__init__(("127.0.0.1", 0), _RequestHandler)
 
-    def handle_error(self, request: Any, client_address: Any) -> None:  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def handle_error(self, request: Any, client_address: Any) -> None:
         """Suppress errors, because tests cause failed handshakes on purpose."""
 
-    def get_request(self) -> tuple[Any, Any]:  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def get_request(self) -> tuple[Any, Any]:
         connection, address = super().get_request()
         connection.settimeout(10)
         return self.node.wrap_in_tls(connection), address
@@ -195,7 +197,8 @@ class _RequestHandler(http.server.BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
     server: _FakeNodeServer
 
-    def setup(self) -> None:  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def setup(self) -> None:
         self.request.do_handshake()
         self.server.node.handshakes += 1
         super().setup()
@@ -203,7 +206,8 @@ class _RequestHandler(http.server.BaseHTTPRequestHandler):
     def log_message(self, format: str, *args: Any) -> None:  # type: ignore[explicit-override]  # noqa: A002 (the parent's name)
         """Suppress request logging."""
 
-    def date_time_string(self, timestamp: float | None = None) -> str:  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def date_time_string(self, timestamp: float | None = None) -> str:
         return super().date_time_string((timestamp or wall_clock_s()) + self.server.node.ahead_s)
 
     def do_HEAD(self) -> None:

@@ -34,7 +34,7 @@ def is_process_running(pid: int) -> bool:
     """Return whether the process is running. A zombie counts as dead."""
     try:
         state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
     return state not in {"Z", "X"}
 
@@ -53,7 +53,7 @@ def append_hooks_to_settings_file(paths: Paths, *hooks: dict[str, object]) -> No
                 file.write(f"{name} = {json.dumps(value)}\n")
 
 
-def run_hook_test_command(paths: Paths, name: str) -> "subprocess.CompletedProcess[str]":
+def run_hook_test_command(paths: Paths, name: str) -> subprocess.CompletedProcess[str]:
     """Run `python -m workers.renewal --test-hook NAME`."""
     return subprocess.run(
         [sys.executable, "-m", "workers.renewal", paths.settings, "--test-hook", name],

@@ -3,7 +3,7 @@
 import http.server
 import threading
 from collections.abc import Callable
-from typing import Any, Self
+from typing import Any, Self, override
 
 from broker.common.runtime.paths import Paths
 from broker.common.settings.loading import parse_settings
@@ -86,7 +86,8 @@ class _QuietThreadingHTTPServer(http.server.ThreadingHTTPServer):
         self.plain = plain
         super().__init__(("127.0.0.1", 0), _RecordingRequestHandler)
 
-    def handle_error(self, request: Any, client_address: Any) -> None:  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def handle_error(self, request: Any, client_address: Any) -> None:
         """Suppress error output."""
 
 

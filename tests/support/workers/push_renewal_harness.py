@@ -149,7 +149,7 @@ class FakePeers:
         self.in_call_max = 0
         self.lock = threading.Lock()
 
-    def session(self, owner: str) -> "FakePeerSession":
+    def session(self, owner: str) -> FakePeerSession:
         """Open a session to one member."""
         self.owners.append(owner)
         return FakePeerSession(self)

@@ -10,7 +10,7 @@ import threading
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from broker.client import AsyncLink
 from broker.common.runtime.paths import Paths
@@ -20,9 +20,6 @@ from tests.support.workers.tls_server_test_ca import SERVER_NAME
 from workers.shared.httpserver.lifecycle import ListenerRefresher, Listeners
 from workers.shared.httpserver.routes import BrokerRequester
 from workers.shared.httpserver.server import HTTPServer
-
-T = TypeVar("T")
-D = TypeVar("D", bound=Listeners)
 
 
 @dataclass(frozen=True)
@@ -77,7 +74,7 @@ class EventLoopThread:
         self._thread.join(PATIENCE_S)
         assert not self._thread.is_alive(), "the event loop thread did not stop"
 
-    def call_on_loop(self, act: Callable[[], T]) -> T:
+    def call_on_loop[T](self, act: Callable[[], T]) -> T:
         """Call `act` on the event loop and return its result."""
 
         async def run() -> T:
@@ -85,12 +82,12 @@ class EventLoopThread:
 
         return self.wait(run())
 
-    def wait(self, work: Coroutine[Any, Any, T]) -> T:
+    def wait[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the event loop and return its result."""
         assert self._loop is not None
         return asyncio.run_coroutine_threadsafe(work, self._loop).result(PATIENCE_S)
 
-    def create_listeners(self, build: Callable[[BrokerRequester], D]) -> D:
+    def create_listeners[D: Listeners](self, build: Callable[[BrokerRequester], D]) -> D:
         """Create listeners on the event loop. They are closed on exit."""
 
         def build_and_register_listeners() -> D:
@@ -198,6 +195,6 @@ def is_tls_client_rejected(port: int, context: ssl.SSLContext) -> bool:
     try:
         with open_https_client(port, context) as client:
             client.ask("GET", "/v1/whoami")
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return True
     return False

@@ -116,7 +116,7 @@ def open_peer_session(paths: Paths, membership: Membership) -> PeerSession:
     return PeerSession(paths, membership, timeout_s=10.0)
 
 
-def start_worker_process(module: str, paths: Paths, *flags: str) -> "subprocess.Popen[str]":
+def start_worker_process(module: str, paths: Paths, *flags: str) -> subprocess.Popen[str]:
     """Start a worker as a subprocess. The caller must wait for it."""
     argv = [sys.executable, "-m", module, str(paths.settings), *flags]
     return subprocess.Popen(

@@ -20,7 +20,7 @@ class CrashableNode:
     directory: Path
 
     @classmethod
-    def create(cls, port: int, *settings: str) -> "CrashableNode":
+    def create(cls, port: int, *settings: str) -> CrashableNode:
         """Create a node with no crashes configured."""
         directory = Path(tempfile.mkdtemp(prefix="cmf-dying-", dir="/tmp"))
         environment = {"PYTHONPATH": str(CRASH_INJECTOR_DIR), "DYING_DIRECTORY": str(directory)}

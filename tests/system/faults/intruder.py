@@ -95,7 +95,7 @@ def impersonate_service(paths: Paths, service: str, identity: str = "") -> dict[
         context.destroy(linger=0)
 
 
-def _send_request(connection: "zmq.Socket[bytes]", request: Request) -> str:
+def _send_request(connection: zmq.Socket[bytes], request: Request) -> str:
     call: Any = RequestEnvelope(secrets.token_bytes(16), TIMEOUT_MS, request)  # type: ignore[arg-type]  # any request type
     if not connection.poll(TIMEOUT_MS, zmq.POLLOUT):
         return SILENCE

@@ -75,7 +75,7 @@ class BrokerHome:
     paths: Paths
 
     @classmethod
-    def create_with_new_mesh(cls, below: Path | None = None) -> "BrokerHome":
+    def create_with_new_mesh(cls, below: Path | None = None) -> BrokerHome:
         """Create a mesh in a short temporary directory."""
         parent = below or Path(tempfile.gettempdir())
         directory = Path(tempfile.mkdtemp(prefix="cmc-", dir=parent))
@@ -85,14 +85,14 @@ class BrokerHome:
         return home
 
     @classmethod
-    def at(cls, directory: Path) -> "BrokerHome":
+    def at(cls, directory: Path) -> BrokerHome:
         """Return the home at this directory, writing a settings file if it has none."""
         settings_file = directory / "certmesh.toml"
         if not settings_file.exists():
             settings_file.write_text(SETTINGS)
         return cls(resolve_node_paths(settings_file, load_settings(settings_file)))
 
-    def copy_to_new_directory(self) -> "BrokerHome":
+    def copy_to_new_directory(self) -> BrokerHome:
         """Copy the home to a new temporary directory."""
         directory = Path(tempfile.mkdtemp(prefix="cmc-", dir=self.paths.home.parent))
         sockets = shutil.ignore_patterns("*.sock", "cmc-*")
@@ -294,7 +294,7 @@ class RawZMQClient:
         raise AssertionError("no answer to READY")
 
     def _wait_for_socket(
-        self, socket: "zmq.Socket[bytes]", flag: int = zmq.POLLIN, within_s: float = 1.0
+        self, socket: zmq.Socket[bytes], flag: int = zmq.POLLIN, within_s: float = 1.0
     ) -> None:
         """Wait until the socket is ready or the broker exits."""
         poller = zmq.Poller()

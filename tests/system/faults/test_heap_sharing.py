@@ -1,7 +1,6 @@
 """The memory that a real node's processes share, what `doctor` reports, and turning it off."""
 
 import json
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -37,7 +36,7 @@ def get_memory_finding(node: RealNode) -> dict[str, str]:
 def test_doctor_reports_sharing_until_the_node_restarts_without_it(node: RealNode) -> None:
     finding = get_memory_finding(node)
     assert finding["state"] == "ok"
-    assert ("active" if sys.version_info >= (3, 12) else "partial") in finding["detail"]
+    assert "active" in finding["detail"]
 
     supervisord = node.read_supervisord_pid()
     changed = node.run("config", "set", "pool.share_memory", "false")

@@ -53,7 +53,7 @@ class UnprivilegedNode:
     home: Path
     stage: Path
 
-    def run(self, *arguments: str) -> "subprocess.CompletedProcess[str]":
+    def run(self, *arguments: str) -> subprocess.CompletedProcess[str]:
         """Run `certmesh` as `nobody` with no capabilities."""
         setpriv = ["setpriv", f"--reuid={NOBODY}", f"--regid={NOBODY}", "--clear-groups"]
         setpriv += ["--no-new-privs", "--inh-caps=-all", "--bounding-set=-all"]

@@ -25,7 +25,7 @@ A user unit can enforce little, so the processes drop unneeded privileges themse
 """
 
 
-def _run_systemd_analyze(*arguments: str) -> "subprocess.CompletedProcess[str]":
+def _run_systemd_analyze(*arguments: str) -> subprocess.CompletedProcess[str]:
     if shutil.which("systemd-analyze") is None:
         pytest.skip("systemd-analyze is not installed")
     line = ["systemd-analyze", *arguments]

@@ -73,7 +73,7 @@ def stopped_node_paths(home: Path) -> Paths:
 @contextlib.contextmanager
 def running(
     node: Paths, tree: Path, module: str, *arguments: str
-) -> Iterator["subprocess.Popen[str]"]:
+) -> Iterator[subprocess.Popen[str]]:
     """Run `module` as a process, from the certmesh source directory `tree`.
 
     Its output can be read after it exits.
@@ -93,7 +93,7 @@ def running(
         process.communicate()
 
 
-def _wait_for_exit(process: "subprocess.Popen[str]") -> tuple[int, str]:
+def _wait_for_exit(process: subprocess.Popen[str]) -> tuple[int, str]:
     output, _ = process.communicate(timeout=90)
     return process.returncode, output
 

@@ -144,7 +144,7 @@ def simulate_arp_spoofing(mesh: LabMesh, victims: tuple[str, ...], target: str) 
         attacker.power_on()
 
 
-def wait_for_ready_output(process: "subprocess.Popen[str]") -> None:
+def wait_for_ready_output(process: subprocess.Popen[str]) -> None:
     """Wait for the process to print `ready`."""
     assert process.stdout is not None
     assert process.stdout.readline() == "ready\n"

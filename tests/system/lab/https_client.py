@@ -12,8 +12,7 @@ import socket
 import ssl
 import sys
 from pathlib import Path
-
-from typing_extensions import override
+from typing import override
 
 TIMEOUT_S = 5.0
 

@@ -34,7 +34,7 @@ class ReceivedDatagrams:
 @contextmanager
 def running_traffic_generator(
     host: LabHost, command: str, address: str = ""
-) -> Iterator["subprocess.Popen[str]"]:
+) -> Iterator[subprocess.Popen[str]]:
     """Run a traffic command on `host` and wait until it is ready. `address` defaults to its own."""
     arguments = (*TRAFFIC, command, address or host.address, str(PORT))
     with host.background(*arguments) as process:

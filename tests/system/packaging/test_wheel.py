@@ -27,7 +27,7 @@ class WheelInstallation:
     def __init__(self, program: Path, home: Path) -> None:
         self.program, self.home = program, home
 
-    def run(self, *args: str) -> "subprocess.CompletedProcess[str]":
+    def run(self, *args: str) -> subprocess.CompletedProcess[str]:
         """Run the command with the checkout hidden from it."""
         hidden = {"PYTHONPATH", "CERTMESH_HOME", "VIRTUAL_ENV"}
         environ = {name: value for name, value in os.environ.items() if name not in hidden}

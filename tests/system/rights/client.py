@@ -6,7 +6,7 @@ import socket
 import ssl
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, Self, override
 
 from tests.support.workers.server_harness import HTTPResponse
 
@@ -35,7 +35,8 @@ class HTTPClient(http.client.HTTPConnection):
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def connect(self) -> None:  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def connect(self) -> None:
         """Open a connection. Called again after the server has closed the previous one."""
         self.sock = self._dial()
 

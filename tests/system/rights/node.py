@@ -94,7 +94,7 @@ class Node:
         (live / "cert.pem").write_text(der_to_pem(issued.leaf))
 
     @contextmanager
-    def running(self) -> Iterator["Node"]:
+    def running(self) -> Iterator[Node]:
         """Run the broker, gateway and console for the duration of the context."""
         for directory in (self.paths.run, self.paths.log):
             directory.mkdir(mode=0o700, exist_ok=True)

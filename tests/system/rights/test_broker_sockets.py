@@ -69,7 +69,7 @@ class BrokerConnection:
 
     def __init__(
         self,
-        open_socket: Callable[["zmq.Context[Any]"], "zmq.Socket[bytes]"],
+        open_socket: Callable[[zmq.Context[Any]], zmq.Socket[bytes]],
         service: Service | None,
     ) -> None:
         self._context: zmq.Context[Any] = zmq.Context()
@@ -126,7 +126,7 @@ class RemoteWorker:
         endpoint = mesh.send_member_request(self.card, "POST", "/v1/worker", body).json
         self._port, self._server_key = endpoint["port"], endpoint["server_key"]
 
-    def socket(self, context: "zmq.Context[Any]", pair: CurveKeyPair) -> "zmq.Socket[bytes]":
+    def socket(self, context: zmq.Context[Any], pair: CurveKeyPair) -> zmq.Socket[bytes]:
         """Return a socket that authenticates with this CURVE key pair."""
         sock: zmq.Socket[bytes] = create_remote_dealer(
             context, pair, self._server_key, secrets.token_bytes(8)
@@ -134,7 +134,7 @@ class RemoteWorker:
         connect_tcp(sock, LOOPBACK, self._port)
         return sock
 
-    def open_socket_without_curve(self, context: "zmq.Context[Any]") -> "zmq.Socket[bytes]":
+    def open_socket_without_curve(self, context: zmq.Context[Any]) -> zmq.Socket[bytes]:
         """Return a socket without CURVE."""
         sock: zmq.Socket[bytes] = context.socket(zmq.DEALER)
         sock.setsockopt(zmq.LINGER, 0)

@@ -170,6 +170,6 @@ def rejects_anonymous_client(node: Node) -> bool:
         with connect(node, member=False) as connection:
             connection.sendall(build_http_get_request(node, "/"))
             response = connection.recv(64)
-    except (ssl.SSLError, OSError):
+    except ssl.SSLError, OSError:
         return True
     return not response or response.startswith(b"HTTP/1.1 400")

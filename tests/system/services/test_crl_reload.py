@@ -129,7 +129,7 @@ def is_mqtt_connect_accepted(node: Node, client_pem: Path, name: str = "") -> bo
         ):
             connection.sendall(b"\x10\x0d\x00\x04MQTT\x04\x02\x00\x3c\x00\x01c")
             return connection.recv(4) == b"\x20\x02\x00\x00"
-    except (ssl.SSLError, ConnectionError):
+    except ssl.SSLError, ConnectionError:
         return False
 
 

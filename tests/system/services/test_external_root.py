@@ -92,7 +92,7 @@ def is_client_certificate_rejected(
     """Return whether the server closes the connection, with or without a TLS alert."""
     try:
         return request_and_read_first_bytes(port, server_name, trusted, pair) == b""
-    except (ssl.SSLError, ConnectionError):
+    except ssl.SSLError, ConnectionError:
         return True
 
 

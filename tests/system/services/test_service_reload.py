@@ -11,9 +11,9 @@ import threading
 import tomllib
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import override
 
 import pytest
-from typing_extensions import override
 
 from broker.common.settings.loading import parse_settings
 from tests.support.polling import eventually

@@ -13,7 +13,7 @@ CLIENT_TIMEOUT_S = 60
 
 def run_client_command(
     command: list[str], extra_env: Mapping[str, str] = MappingProxyType({})
-) -> "subprocess.CompletedProcess[str]":
+) -> subprocess.CompletedProcess[str]:
     """Run a client command and capture its output."""
     return subprocess.run(
         command,

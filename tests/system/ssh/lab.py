@@ -113,7 +113,7 @@ class SSHLab:
 
     def ssh(
         self, client: str, target: str, key: str = "plain", *options: str, command: str = "true"
-    ) -> "subprocess.CompletedProcess[str]":
+    ) -> subprocess.CompletedProcess[str]:
         return self[client].execute(*self.build_ssh_command(target, key, *options), command)
 
     def assert_login(self, client: str, target: str, key: str = "plain", *options: str) -> bool:

@@ -25,7 +25,7 @@ class EventStreamClient:
         self._wire.request("GET", "/v1/events", headers=headers)
         self.answer = self._wire.getresponse()
 
-    def begin(self) -> "EventStreamClient":
+    def begin(self) -> EventStreamClient:
         """Read the first line, which confirms that the server has registered this client."""
         assert self.answer.readline() == b"retry: 2000\n"
         return self

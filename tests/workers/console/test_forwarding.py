@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any
 from unittest.mock import patch
 
 import msgspec
@@ -68,7 +68,6 @@ from workers.gateway.routes import MESH_ROUTES
 from workers.shared.httpserver.problem import HTTPError
 from workers.shared.httpserver.routes import Caller, HTTPRequest, RouteTable
 
-R = TypeVar("R", bound=Reply)
 KEY = b"k" * 16
 INVITE = CreateInvite("ab" * 32, "pi", (), 3600, "ann")
 FORWARDABLE = [kind for kind, declared in HANDLERS.items() if declared.is_forwardable]
@@ -83,7 +82,7 @@ class Console:
         self._client = forwarding.ForwardingClient(InProcessRequester(broker), broker.paths)
         self._client._relay = self.relay  # type: ignore[assignment]  # it has the one method used
 
-    def ask(self, request: Request, kind: type[R], request_id: bytes | None = None) -> R:
+    def ask[R: Reply](self, request: Request, kind: type[R], request_id: bytes | None = None) -> R:
         return asyncio.run(self._client.ask(request, kind, request_id=request_id))
 
 

@@ -144,7 +144,7 @@ class JoinRunner:
         """Run the attempt with these `EnrollRequest` fields and return its exit code."""
         return self._joining.run(EnrollRequest(**order))
 
-    def again(self) -> "JoinRunner":
+    def again(self) -> JoinRunner:
         """Return a new `JoinRunner` for the same host, to simulate running the join again."""
         return JoinRunner(*self._settings_and_paths)
 

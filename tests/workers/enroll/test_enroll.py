@@ -557,7 +557,7 @@ def test_parse_port_returns_the_default_for_a_disabled_listener() -> None:
     assert (parse_port("0.0.0.0:81", 5), parse_port("", 5)) == (81, 5)
 
 
-def start_enroll_process(paths: Paths, order: object) -> "subprocess.Popen[str]":
+def start_enroll_process(paths: Paths, order: object) -> subprocess.Popen[str]:
     """Start `python -m workers.enroll` and write its request to standard input."""
     process = subprocess.Popen(
         [sys.executable, "-m", "workers.enroll", paths.settings],
@@ -574,7 +574,7 @@ def start_enroll_process(paths: Paths, order: object) -> "subprocess.Popen[str]"
     return process
 
 
-def read_json_output(process: "subprocess.Popen[str]") -> list[dict[str, Any]]:
+def read_json_output(process: subprocess.Popen[str]) -> list[dict[str, Any]]:
     """Wait for the process to exit and return its output as parsed JSON lines."""
     out, _ = process.communicate(timeout=30)
     return [json.loads(line) for line in out.splitlines()]

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Iterator
+from typing import override
 
 import pytest
 
@@ -28,9 +29,10 @@ BOTH_TIMES = "T[0-9:]+Z.*T[0-9:]+Z"
 class NotYetValidCA(SmallCA):
     """A CA whose server certificates are not yet valid."""
 
+    @override
     def issue_server_chain_and_key(
         self, host: str, sans: tuple[str, ...] = ()
-    ) -> tuple[bytes, bytes]:  # type: ignore[explicit-override]  # typing.override is 3.12
+    ) -> tuple[bytes, bytes]:
         """Return a certificate chain that becomes valid tomorrow, and its key."""
         key, csr = make_key_and_csr(host)
         leaf = self.sign_csr(csr, host, starts=now() + DAY, sans=sans)

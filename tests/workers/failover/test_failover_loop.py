@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable, Iterator
 from functools import partial, partialmethod
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
 import msgspec
 import pytest
@@ -100,12 +100,14 @@ class StubMDNSThread(MDNSThread):
         self.heard = heard
         self.wanted: list[MDNSAnnouncement | None] = []
 
-    def set_announcement(self, announcement: MDNSAnnouncement | None, pin: str) -> None:  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def set_announcement(self, announcement: MDNSAnnouncement | None, pin: str) -> None:
         """Record the requested announcement."""
         assert pin in ("", PIN)
         self.wanted.append(announcement)
 
-    def get_discovered_services(self) -> tuple[DiscoveredMDNSService, ...]:  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def get_discovered_services(self) -> tuple[DiscoveredMDNSService, ...]:
         return self.heard
 
 
@@ -471,7 +473,8 @@ def test_mdns_failure_is_reported_as_iteration_error_and_probing_continues(
 ) -> None:
 
     class FailingMDNSThread(StubMDNSThread):
-        def last_error(self) -> str:  # type: ignore[explicit-override]  # typing.override is 3.12
+        @override
+        def last_error(self) -> str:
             return "discovery failed: OSError: no multicast"
 
     outcome = FailoverLoop(

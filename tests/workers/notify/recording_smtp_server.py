@@ -7,7 +7,7 @@ import tempfile
 import threading
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, Self, override
 
 from tests.support.polling import PATIENCE_S
 from tests.support.workers.small_ca import SmallCA
@@ -89,14 +89,16 @@ class _SMTPServer(socketserver.ThreadingTCPServer):
         self.sink = sink
         super().__init__(("127.0.0.1", 0), _SMTPSessionHandler)
 
-    def handle_error(self, request: Any, client_address: Any) -> None:  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def handle_error(self, request: Any, client_address: Any) -> None:
         """Suppress errors, because tests cause failed handshakes on purpose."""
 
 
 class _SMTPSessionHandler(socketserver.BaseRequestHandler):
     server: _SMTPServer
 
-    def handle(self) -> None:  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def handle(self) -> None:
         """Speak SMTP until the client leaves."""
         self.manner = self.server.sink.manner
         self.sender, self.login = "", ""
@@ -112,11 +114,13 @@ class _SMTPSessionHandler(socketserver.BaseRequestHandler):
             if not self._handle_command(command_line.decode(errors="replace").strip()):
                 return
 
-    def setup(self) -> None:  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def setup(self) -> None:
         self.wire, self.secure = self.request, False
         self.lines = self.request.makefile("rb")
 
-    def finish(self) -> None:  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def finish(self) -> None:
         self.lines.close()
         self.wire.close()
 

@@ -6,7 +6,7 @@ import socketserver
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, override
 
 import pytest
 
@@ -166,7 +166,8 @@ def test_slowly_trickling_response_times_out_at_the_total_deadline(paths: Paths)
     over = threading.Event()
 
     class SlowResponseHandler(socketserver.BaseRequestHandler):
-        def handle(self) -> None:  # type: ignore[explicit-override]  # typing.override is 3.12
+        @override
+        def handle(self) -> None:
             """Send the response one byte at a time, without ever finishing."""
             self.request.sendall(b"HTTP/1.1 200 OK\r\nX-Drip: ")
             while not over.wait(0.1):
@@ -175,7 +176,8 @@ def test_slowly_trickling_response_times_out_at_the_total_deadline(paths: Paths)
     class QuietTCPServer(socketserver.ThreadingTCPServer):
         daemon_threads = True
 
-        def handle_error(self, request: Any, client_address: Any) -> None:  # type: ignore[explicit-override]  # typing.override is 3.12
+        @override
+        def handle_error(self, request: Any, client_address: Any) -> None:
             """Ignore the error, because the client is expected to disconnect."""
 
     with QuietTCPServer(("127.0.0.1", 0), SlowResponseHandler) as server:

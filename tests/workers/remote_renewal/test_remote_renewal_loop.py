@@ -88,7 +88,7 @@ class FakePeerSession:
     asked: list[tuple[str, str, Any]] = field(default_factory=list)
     owners: list[str] = field(default_factory=list)
 
-    def open(self, _paths: Paths, _membership: Membership, owner: str) -> "FakePeerSession":
+    def open(self, _paths: Paths, _membership: Membership, owner: str) -> FakePeerSession:
         """Record the expected member ID and return this object as the session."""
         self.owners.append(owner)
         return self

@@ -3,10 +3,10 @@
 import json
 from collections.abc import Callable
 from pathlib import Path
+from typing import override
 
 import msgspec
 import pytest
-from typing_extensions import override
 
 from broker.common.clock import boottime_ms
 from broker.common.runtime.paths import Paths

@@ -733,7 +733,7 @@ def test_poll_interval_follows_the_broker_but_is_capped_at_five_seconds(
 
 
 @contextlib.contextmanager
-def running_renewal_worker(paths: Paths) -> Iterator["subprocess.Popen[str]"]:
+def running_renewal_worker(paths: Paths) -> Iterator[subprocess.Popen[str]]:
     """Run a renewal worker process and kill it when the block exits."""
     process = subprocess.Popen(
         [sys.executable, "-c", PATIENT_WORKER, paths.settings, "--foreground"],

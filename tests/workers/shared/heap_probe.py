@@ -53,7 +53,7 @@ def main(mode: str) -> None:
     if mode == "untested":
         heap.TESTED_VERSIONS = frozenset()
     elif mode == "broken-setter":
-        heap._find_reference_count_setter = lambda: lambda _address, _count: None
+        heap._find_immortalizer = lambda: lambda _address: None
     kept = [bytes(100) for _ in range(OBJECT_COUNT)]
     del kept[::20]  # leave a gap on nearly every page
     registry: dict[str, object] = {}

@@ -1,4 +1,4 @@
-"""Tests that a child shares the prepared heap. `make test-nodes` runs them on Python 3.13."""
+"""Tests that a child shares the prepared heap. `make test-nodes` runs them on Python 3.15."""
 
 import json
 import os
@@ -11,7 +11,6 @@ import pytest
 from workers.shared.supervisord import heap
 
 pytestmark = pytest.mark.skipif(not heap._is_tested_build(), reason="no heap sharing on this build")
-needs_immortal_objects = pytest.mark.skipif(sys.version_info < (3, 12), reason="needs PEP 683")
 WHOLE_HEAP_KB = 10_000
 """A little less than the size of the probe's objects."""
 
@@ -35,7 +34,6 @@ def shared() -> dict[str, Any]:
     return run_probe("share")
 
 
-@needs_immortal_objects
 def test_child_copies_no_pages_by_reading_objects(shared: dict[str, Any]) -> None:
     assert shared["sharing"] == "active"
     assert shared["reading_kb"] < WHOLE_HEAP_KB / 10
@@ -58,7 +56,7 @@ def test_new_objects_live_exactly_as_long_as_a_preloaded_container_holds_them(
     [
         ("no-share", "disabled"),
         ("untested", "unsupported"),
-        pytest.param("broken-setter", "self_check_failed", marks=needs_immortal_objects),
+        ("broken-setter", "self_check_failed"),
     ],
 )
 def test_heap_is_left_alone(mode: str, sharing: str) -> None:

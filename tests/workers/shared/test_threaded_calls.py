@@ -2,6 +2,7 @@
 
 import select
 import threading
+from typing import override
 
 import pytest
 
@@ -34,7 +35,8 @@ class BlockingSession:
 class UnabortableSession(BlockingSession):
     """A fake session whose call ignores aborts, as a blocked DNS lookup does."""
 
-    def abort(self) -> None:  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def abort(self) -> None:
         """Ignore the abort."""
 
 

@@ -5,6 +5,7 @@ import signal
 import threading
 from collections.abc import Callable, Iterator
 from itertools import pairwise
+from typing import override
 
 import pytest
 import zmq
@@ -62,7 +63,8 @@ class ConcurrentScenarioThread(threading.Thread):
         self._unarmed = unarmed
         self._error: BaseException | None = None
 
-    def run(self) -> None:  # type: ignore[explicit-override]  # typing.override is 3.12
+    @override
+    def run(self) -> None:
         """Run the script, store any exception and stop the loop."""
         try:
             eventually(lambda: signal.getsignal(signal.SIGTERM) != self._unarmed)

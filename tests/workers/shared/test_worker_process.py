@@ -33,7 +33,7 @@ sys.exit(run_worker(lambda settings, paths: Loop()))
 
 def _start_worker(
     paths: Paths, body: str, *flags: str, name: str = "heartbeat-7"
-) -> "subprocess.Popen[bytes]":
+) -> subprocess.Popen[bytes]:
     return subprocess.Popen(
         [sys.executable, "-c", WORKER.format(body=body), str(paths.settings), *flags],
         stdout=subprocess.PIPE,
@@ -43,7 +43,7 @@ def _start_worker(
     )
 
 
-def _wait_and_read_log(process: "subprocess.Popen[bytes]") -> list[dict[str, Any]]:
+def _wait_and_read_log(process: subprocess.Popen[bytes]) -> list[dict[str, Any]]:
     """Wait for the process to exit and return its log entries."""
     output, _ = process.communicate(timeout=20)
     return [msgspec.json.decode(line) for line in output.splitlines()]

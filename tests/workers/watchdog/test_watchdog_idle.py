@@ -28,14 +28,14 @@ def zmq_poller() -> zmq.Poller:
 
 
 @pytest.fixture
-def child_process() -> Iterator["subprocess.Popen[bytes]"]:
+def child_process() -> Iterator[subprocess.Popen[bytes]]:
     """A child process that runs until its standard input is closed."""
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=subprocess.DEVNULL) as found:
         yield found
 
 
 def test_exit_watcher_reports_an_exit_once_even_before_it_is_reaped(
-    zmq_poller: zmq.Poller, child_process: "subprocess.Popen[bytes]"
+    zmq_poller: zmq.Poller, child_process: subprocess.Popen[bytes]
 ) -> None:
     watcher = ProcessExitWatcher(zmq_poller)
     watcher.set_watched_pids([child_process.pid])

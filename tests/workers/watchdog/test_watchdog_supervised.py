@@ -45,7 +45,7 @@ class SupervisedNode:
 
     paths: Paths
     broker: StubBroker
-    supervisord: "subprocess.Popen[bytes]"
+    supervisord: subprocess.Popen[bytes]
     client: SupervisorClient
 
     def get_process_info(self, program: str) -> ProcessInfo:

@@ -177,7 +177,7 @@ def parse_jwk(jwk: dict[str, Any]) -> PublicKey:
         with _suppress_joserfc_warnings():
             key = import_key(public_jwk)  # type: ignore[arg-type]  # all values are strings
         bits = getattr(key.public_key, "key_size", 0)
-    except (JoseError, ValueError, TypeError, KeyError):
+    except JoseError, ValueError, TypeError, KeyError:
         raise _make_bad_public_key_error("the account key is invalid") from None
     if kind == "RSA" and bits not in RSA_BITS:
         raise _make_bad_public_key_error(
@@ -209,7 +209,7 @@ def verify_signature(message: ParsedJWS, key: PublicKey) -> None:
     try:
         with _suppress_joserfc_warnings():
             jws.deserialize_json(signed, key.key, registry=registry)
-    except (JoseError, ValueError, TypeError, KeyError):
+    except JoseError, ValueError, TypeError, KeyError:
         raise make_malformed_error("the JWS signature is invalid") from None
 
 
@@ -233,7 +233,7 @@ def _decode_json(raw: bytes, kind: type[Any], field: str) -> Any:
         return msgspec.json.decode(raw, type=kind)
     except msgspec.ValidationError as error:
         raise make_malformed_error(f"invalid {field}: {error}") from None
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ValueError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ValueError:
         raise make_malformed_error(f"the {field} is not valid JSON") from None
 
 

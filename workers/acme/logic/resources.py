@@ -276,7 +276,7 @@ def parse_timestamp(content: JSONObject, field: str) -> UnixSeconds | None:
     try:
         parsed = msgspec.convert(value, _ZonedTime)
         return None if parsed.year == 1 else UnixSeconds(max(0, int(parsed.timestamp())))
-    except (msgspec.ValidationError, ValueError, OverflowError):
+    except msgspec.ValidationError, ValueError, OverflowError:
         raise problems.make_malformed_error(
             f"{field} must be a timestamp such as 2030-01-31T12:00:00Z"
         ) from None

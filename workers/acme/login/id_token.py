@@ -78,7 +78,7 @@ def parse(text: str) -> UnverifiedToken:
     try:
         encoded_header, payload = map(_decode_base64url, match.groups() if match else ())
         header = msgspec.json.decode(encoded_header, type=_Header)
-    except (ValueError, RecursionError, msgspec.MsgspecError):
+    except ValueError, RecursionError, msgspec.MsgspecError:
         raise BadCredentialError(
             "the token is not a signed JWT", hint="the provider must send unencrypted ID tokens"
         ) from None

@@ -49,7 +49,7 @@ class Handover:
     @classmethod
     async def prepare(
         cls, broker: BrokerRequester, body: CreatePhoneLinkBody, caller: Caller
-    ) -> "Handover":
+    ) -> Handover:
         """Make the key, and raise now if the CA would refuse its certificate."""
         known = await find_device(broker, body.label)
         if body.is_new_only and known and known.guest.not_after:

@@ -13,7 +13,7 @@ def format_day_and_month(at: int, now: int) -> str:
     """Format a date as `12 December`, adding the year if distant or the time if within two days."""
     try:
         date = datetime.fromtimestamp(at, UTC)
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         return format_date(at)
     year = f" {date.year}" if abs(at - now) > _SAME_YEAR_S else ""
     time = f"{date:%H:%M} UTC on " if 0 <= at - now < _SOON_S else ""

@@ -54,7 +54,7 @@ def parse_log_line(raw: bytes) -> LogLine:
     """Parse a JSON log line for display, falling back to the raw text."""
     try:
         fields = msgspec.json.decode(raw, type=dict[str, Any])
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
         return LogLine(_truncate_log_text(raw.decode(errors="replace")))
     return LogLine(
         text=_truncate_log_text("  ".join(_format_extra_log_fields(fields))),

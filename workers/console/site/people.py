@@ -34,7 +34,7 @@ class Person(NamedTuple):
     access: list[wire.OwnedAccess]
 
     @classmethod
-    def collect(cls, name: str, access: Iterable[wire.OwnedAccess]) -> "Person":
+    def collect(cls, name: str, access: Iterable[wire.OwnedAccess]) -> Person:
         return cls(name, sorted(access, key=lambda one: (one.expires_at is None, one.expires_at)))
 
     @property

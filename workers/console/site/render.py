@@ -79,7 +79,7 @@ class TemplateRenderer:
         return HTTPResponse(text.encode(), status, HTML_TYPE, SECURITY_HEADERS)
 
     @cached_property
-    def _jinja_environment(self) -> "Environment":
+    def _jinja_environment(self) -> Environment:
         from jinja2 import Environment, PackageLoader, StrictUndefined  # noqa: PLC0415 (lazy import)
 
         environment = Environment(

@@ -63,7 +63,7 @@ class Outcome(NamedTuple):
     link: str = ""
 
     @classmethod
-    def parse(cls, request: HTTPRequest) -> "Outcome":
+    def parse(cls, request: HTTPRequest) -> Outcome:
         person = request.parameters["name"].strip().lower()
         lists = {name: request.query.get(name, "").split() for name in _LISTS}
         return cls(person, link=request.query.get("link", ""), **lists)

@@ -166,7 +166,7 @@ class CertificateChecker:
 def _is_issued_by(leaf: x509.Certificate, issuer: x509.Certificate) -> bool:
     try:
         leaf.verify_directly_issued_by(issuer)
-    except (InvalidSignature, UnsupportedAlgorithm, ValueError, TypeError):
+    except InvalidSignature, UnsupportedAlgorithm, ValueError, TypeError:
         return False
     return True
 

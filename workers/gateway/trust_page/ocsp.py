@@ -85,7 +85,7 @@ async def respond(
     try:
         async with asyncio.timeout(TIMEOUT_S), turn:
             reply = await broker.ask(replace(request, bare=bare), OCSPReply)
-    except (MeshError, TimeoutError):
+    except MeshError, TimeoutError:
         return _build_error("busy")
     form = "bare" if bare else ""
     if reply.key_holders and member_port:

@@ -80,7 +80,7 @@ class TrustPage:
             return replace(response, body=b"", status=NOT_MODIFIED)
         return response
 
-    async def _get_content(self, broker: BrokerRequester) -> "TrustPageContent":
+    async def _get_content(self, broker: BrokerRequester) -> TrustPageContent:
         """Return the current content, or the last known content while the broker is down."""
         async with self._refreshing:
             if boottime_ms() >= self._refresh_at_ms:

@@ -78,7 +78,7 @@ class BackendWatch:
         host, _, port = self._config.backend.rpartition(":")
         try:
             socket.create_connection((host.strip("[]"), int(port)), CONNECT_TIMEOUT_S).close()
-        except (OSError, OverflowError, UnicodeError):
+        except OSError, OverflowError, UnicodeError:
             return False
         return True
 

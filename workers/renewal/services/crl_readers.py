@@ -36,7 +36,7 @@ def may_read_crl(config: ServiceDescription) -> bool:
     try:
         text = _read_with_includes(CONFIG_FILES[config.server])
         is_in_use = f"{config.place}/" in text and not _has_custom_commands(config.server)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return True
     return not is_in_use or bool(_CLIENT_CHECK.search(text))
 

@@ -47,7 +47,7 @@ def send(
             f"cannot connect to the root helper: {error.strerror}; run sudo systemctl enable --now "
             f"{name}.socket, or the line that this prints: sudo certmesh cert show {request.label}"
         )
-    except (OSError, MalformedMessageError):
+    except OSError, MalformedMessageError:
         problem = f"the root helper did not answer; see journalctl -u '{name}@*'"
     return DeployResult("copy", problem)
 

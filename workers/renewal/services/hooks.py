@@ -9,9 +9,9 @@ import hashlib
 import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
+from typing import override
 
 from msgspec.structs import replace
-from typing_extensions import override
 
 from broker.common.clock import wall_clock_s
 from broker.common.deploy import commands

@@ -1,9 +1,9 @@
 """Decides when a service needs a certificate, and asks the CA for it and its names."""
 
 from enum import Enum, auto
+from typing import override
 
 from cryptography import x509
-from typing_extensions import override
 
 from broker.common import errors
 from broker.common.certfiles.key_types import get_key_type

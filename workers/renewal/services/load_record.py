@@ -48,7 +48,7 @@ class LoadRecordFile:
     def read(self) -> LoadRecord:
         try:
             return decode_json(self.path.read_bytes(), LoadRecord)
-        except (OSError, MalformedMessageError):
+        except OSError, MalformedMessageError:
             return LoadRecord()
 
     def update(self, **changes: object) -> None:

@@ -201,7 +201,7 @@ class ServiceCertManager:
     def _list_labels(self) -> list[str]:
         try:
             names = os.listdir(self._directory)  # noqa: PTH208 (runs often, and Path is slow)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return []
         labels = (name.removesuffix(".json") for name in names if name.endswith(".json"))
         return sorted(label for label in labels if label in self._services or is_dns_name(label))

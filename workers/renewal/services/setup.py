@@ -109,6 +109,6 @@ def _probe_public(
 def _is_on_this_host(target: str) -> bool:
     try:
         found = socket.getaddrinfo(parse_tls_probe_target(target).host, None)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     return any(is_local_address(str(address[0])) for *_, address in found)

@@ -30,7 +30,7 @@ class _LoadRecord(msgspec.Struct, frozen=True):
 def read_sites(directory: Path, targets: Sequence[str]) -> list[Site]:
     try:
         old = decode_json((directory / LOAD_RECORD_FILE).read_bytes(), _LoadRecord)
-    except (OSError, MalformedMessageError):
+    except OSError, MalformedMessageError:
         return []
     readers = filter(None, map(_READER.fullmatch, old.crl_test.readers))
     sites = {one[0]: Site(one[1], int(one[2]), is_required=True) for one in readers}

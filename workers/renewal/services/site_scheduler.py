@@ -9,9 +9,9 @@ import threading
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import override
 
 import msgspec
-from typing_extensions import override
 
 from broker.common.clock import boottime_ms
 from broker.common.deploy.service import ServiceDescription

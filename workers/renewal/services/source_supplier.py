@@ -3,10 +3,9 @@
 This polls the program's files, because its hooks may fail to run or not exist.
 """
 
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, override
 
 from cryptography import x509
-from typing_extensions import override
 
 from broker.common.certfiles.x509_fields import get_sans
 from broker.common.clock import boottime_ms, wall_clock_s

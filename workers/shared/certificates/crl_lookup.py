@@ -46,7 +46,7 @@ def is_certificate_revoked(crl_file: Path, leaf: x509.Certificate) -> bool:
 def _load_revocations(crl_file: Path, raw_holders: bytes) -> revoked.Revocations:
     try:
         holders = msgspec.json.decode(raw_holders, type=RevokedHolders)
-    except (msgspec.MsgspecError, ValueError):
+    except msgspec.MsgspecError, ValueError:
         holders = NO_HOLDERS
     return revoked.Revocations(RevokedSerials(crl_file), holders)
 

@@ -3,11 +3,11 @@
 import hashlib
 from collections.abc import Iterable, Sequence
 from pathlib import Path
+from typing import override
 
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec.structs import replace
-from typing_extensions import override
 
 from broker.common.deploy.source_certificate import list_covered
 from workers.shared.certificates import versions

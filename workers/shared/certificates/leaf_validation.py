@@ -116,7 +116,7 @@ def parse_cross_signed_chain(issuing: x509.Certificate, cross: bytes) -> list[x5
             parse_certificate(der, "cross-signed certificate")
             for der in split_concatenated_der(cross)
         ]
-    except (MalformedMessageError, ValueError):
+    except MalformedMessageError, ValueError:
         return []
     return certificates if certificates and is_signed_by(issuing, certificates[0]) else []
 

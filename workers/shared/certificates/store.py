@@ -461,7 +461,7 @@ class CertificateStore:
         """Return the names of all versions on disk, oldest first, usable or not."""
         try:
             names = os.listdir(self.directory)  # noqa: PTH208 (runs often, and Path is slow)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return []
         return sorted(filter(_VERSION.fullmatch, names), key=parse_version_number)
 

@@ -68,7 +68,7 @@ class LiveCertificate(msgspec.Struct, frozen=True):
         """Return the intermediate in the chain file as DER, or b"" if it is unreadable."""
         return _read_chain(self.directory)[0]
 
-    def has_older_intermediate_than(self, other: "LiveCertificate | None") -> bool:
+    def has_older_intermediate_than(self, other: LiveCertificate | None) -> bool:
         """Return whether the intermediate was reissued between this certificate and `other`.
 
         If this one is the more recent, the CA lacks the reissue and a renewal would not help.

@@ -3,12 +3,11 @@
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, override
 
 import msgspec
 from aiohttp import web
 from aiohttp.http_exceptions import LineTooLong
-from typing_extensions import override
 
 from broker.common.errors import MalformedMessageError, OversizedMessageError, UnavailableError
 from broker.wire.mesh_api import REPLY_JSON
@@ -38,7 +37,6 @@ FIRST_REQUEST_WAIT_S = 1.0
 LINGER_S = 1.0
 """How long to keep reading a rejected body, so that a TCP reset does not discard the response."""
 
-T = TypeVar("T")
 _log = logging.getLogger(__name__)
 
 
@@ -206,7 +204,7 @@ class Connection(web.RequestHandler):
         if transport is not None:
             self._loop.call_later(TLS_CLOSE_TIMEOUT_S, transport.abort)
 
-    async def await_unless_connection_closes(self, operation: Callable[[], Awaitable[T]]) -> T:
+    async def await_unless_connection_closes[T](self, operation: Callable[[], Awaitable[T]]) -> T:
         """Await `operation`, and cancel it if the connection or the server closes.
 
         Raises:

@@ -281,7 +281,7 @@ async def _read_request_body_chunks(request: web.BaseRequest, body_bytes: int) -
             chunks += chunk
             if len(chunks) > body_bytes:
                 raise _make_body_too_large_error(body_bytes)
-    except (web.RequestPayloadError, ConnectionError):  # a client disconnect is not a server error
+    except web.RequestPayloadError, ConnectionError:  # a client disconnect is not a server error
         raise errors.MalformedMessageError("the request body is truncated or malformed") from None
     return bytes(chunks)
 
@@ -362,7 +362,7 @@ async def send_stream(
     with contextlib.suppress(errors.MeshError):
         try:
             await connection.await_unless_connection_closes(write_chunks)
-        except (TimeoutError, ConnectionError):
+        except TimeoutError, ConnectionError:
             connection.abort()
     return response
 

@@ -64,6 +64,6 @@ def _split_fields(raw: bytes) -> dict[str, msgspec.Raw]:
         return {}
     try:
         return _objects.decode(raw)
-    except (msgspec.MsgspecError, RecursionError, ValueError):
+    except msgspec.MsgspecError, RecursionError, ValueError:
         pairs = raw.decode(errors="replace").split("&", FORM_FIELDS_MAX)
         return {unquote_plus(pair.partition("=")[0]): msgspec.Raw() for pair in pairs}

@@ -11,9 +11,7 @@ import os
 import signal
 from asyncio.sslproto import SSLProtocol
 from collections.abc import Callable, Iterator
-from typing import Protocol
-
-from typing_extensions import override
+from typing import Protocol, override
 
 from broker.client import AsyncLink, AsyncSubscription, protocol
 from broker.common.clock import boottime_ms

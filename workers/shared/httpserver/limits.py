@@ -2,7 +2,7 @@
 
 import resource
 from collections import Counter, OrderedDict
-from typing import Generic, NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 import msgspec
 from msgspec.structs import replace
@@ -92,10 +92,7 @@ class EvictableConnection(Protocol):
         ...
 
 
-G = TypeVar("G", bound=EvictableConnection)
-
-
-class ConnectionQuota(Generic[G]):
+class ConnectionQuota[G: EvictableConnection]:
     """Counts a server's connections by source group, and picks one to evict when it is full.
 
     No group may exceed its quota. A full server still admits a connection if another group holds at
@@ -164,7 +161,7 @@ class ConnectionQuota(Generic[G]):
         )
 
 
-class AuthenticatedQuota(Generic[G]):
+class AuthenticatedQuota[G: EvictableConnection]:
     """Counts the connections that have presented a valid client certificate. None is evicted.
 
     One certificate gets at most `per_certificate` of them, so that a revoked host with many

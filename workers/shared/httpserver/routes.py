@@ -7,7 +7,7 @@ before the route runs and are included in the OpenAPI document.
 
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from typing import Any, Literal, Protocol, TypeVar
+from typing import Any, Literal, Protocol
 from urllib.parse import unquote
 
 import msgspec
@@ -35,9 +35,6 @@ EMPTY_OBJECT = b"{}"
 RouteScope = Scope | Literal["none", "any", "uid"]
 """`none`: no authentication. `any`: any valid token. `uid`: only the local user, not tokens."""
 
-R = TypeVar("R", bound=Reply)
-B = TypeVar("B", bound=Body)
-
 
 class BrokerRequester(Protocol):
     """Sends requests to the broker. Implemented by `AsyncBrokerClient` and by test fakes."""
@@ -47,7 +44,7 @@ class BrokerRequester(Protocol):
         """This process's metrics, which are sent to the broker automatically."""
         ...
 
-    async def ask(
+    async def ask[R: Reply](
         self,
         request: Request,
         kind: type[R],
@@ -128,7 +125,7 @@ class HTTPRequest(msgspec.Struct, frozen=True):
             raise ForbiddenError("this request requires a mesh client certificate")
         return self.caller.peer
 
-    def get_typed_body(self, kind: type[B]) -> B:
+    def get_typed_body[B: Body](self, kind: type[B]) -> B:
         """Return the body as the type that the route declared."""
         assert isinstance(self.body, kind), f"the route's body is not a {kind.__name__}"
         return self.body
@@ -170,7 +167,7 @@ def make_json_response(reply: Message | Body, _request: HTTPRequest | None = Non
     return HTTPResponse(REPLY_JSON.encode(reply))
 
 
-def decode_json_body(raw: bytes, kind: type[B]) -> B:
+def decode_json_body[B: Body](raw: bytes, kind: type[B]) -> B:
     """Decode a JSON request body, ignoring unknown fields unless `kind` forbids them.
 
     An empty body is treated as `{}`, so that the error names the missing fields.
@@ -182,7 +179,7 @@ def decode_json_body(raw: bytes, kind: type[B]) -> B:
         return msgspec.json.decode(raw or EMPTY_OBJECT, type=kind)
     except msgspec.ValidationError as error:
         raise MalformedMessageError(f"request body: {error}") from None
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ValueError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ValueError:
         raise MalformedMessageError("request body: invalid JSON") from None
 
 

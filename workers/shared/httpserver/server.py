@@ -210,7 +210,7 @@ class HTTPServer:
         for _ in range(ACCEPT_BATCH):
             try:
                 peer, _address = self._listener.accept()
-            except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+            except BlockingIOError, InterruptedError, ConnectionAbortedError:
                 return
             except OSError as error:
                 if self._accept_error_log.allow("descriptors", boottime_ms(), LOG_INTERVAL_MS):
@@ -283,7 +283,7 @@ class HTTPServer:
         return ""
 
     async def _establish_connection(
-        self, slot: "_ConnectionSlot", peer: socket, origin: ConnectionOrigin
+        self, slot: _ConnectionSlot, peer: socket, origin: ConnectionOrigin
     ) -> None:
         if slot.is_evicted:
             peer.close()
@@ -324,7 +324,7 @@ class HTTPServer:
                 self._count_as_authenticated(slot, transport)
 
     def _count_as_authenticated(
-        self, slot: "_ConnectionSlot", transport: asyncio.BaseTransport
+        self, slot: _ConnectionSlot, transport: asyncio.BaseTransport
     ) -> None:
         """Move a connection with a verified certificate out of the quota that strangers share."""
         certificate = transport.get_extra_info("peercert")
@@ -359,7 +359,7 @@ class HTTPServer:
         http_error.close = True
         raise http_error
 
-    def _release_connection_slot(self, slot: "_ConnectionSlot") -> None:
+    def _release_connection_slot(self, slot: _ConnectionSlot) -> None:
         self._evicted.discard(slot)
         self._quota.remove(slot.group, slot)
         self._authenticated.remove(slot)

@@ -39,7 +39,7 @@ def load_tls_material(paths: Paths) -> TLSMaterial:
     membership = _read_membership(paths.membership)
     try:
         directory = (paths.certificates / membership.host / "live").resolve(strict=True)
-    except (OSError, RuntimeError):
+    except OSError, RuntimeError:
         raise UnavailableError("waiting for certificate") from None
     return TLSMaterial(directory, "".join((membership.root_pem, *membership.other_roots)))
 
@@ -50,7 +50,7 @@ def _read_membership(path: Path) -> Membership:
             return decode_json(file.read(MEMBERSHIP_BYTES_MAX), Membership)
     except FileNotFoundError:
         raise UnavailableError(WAITING_FOR_MEMBERSHIP) from None
-    except (OSError, MalformedMessageError):
+    except OSError, MalformedMessageError:
         raise UnavailableError("waiting for a readable membership.json") from None
 
 

@@ -9,9 +9,7 @@ import socket
 import ssl
 import threading
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Protocol
-
-from typing_extensions import override
+from typing import TYPE_CHECKING, Protocol, override
 
 from broker.common.settings.validation import is_public_address
 
@@ -49,7 +47,7 @@ class OpenSockets:
         self._open: set[SocketConnection] = set()
         self._is_aborted = False
 
-    def make_abortable_https_pool_class(self) -> "type[HTTPSConnectionPool]":
+    def make_abortable_https_pool_class(self) -> type[HTTPSConnectionPool]:
         """Return an HTTPS pool class whose connections are registered here."""
         from urllib3.connection import HTTPSConnection  # noqa: PLC0415 (costs 5 MB; plain sockets do not need it)
         from urllib3.connectionpool import HTTPSConnectionPool  # noqa: PLC0415 (as above)
@@ -73,7 +71,7 @@ class OpenSockets:
 
         return Pool
 
-    def make_abortable_http_pool_class(self) -> "type[HTTPConnectionPool]":
+    def make_abortable_http_pool_class(self) -> type[HTTPConnectionPool]:
         """Return a plain HTTP pool class whose connections are registered here.
 
         They refuse a public address before sending anything, whatever a host name resolved to.

@@ -12,12 +12,12 @@ import os
 import ssl
 from collections.abc import Mapping
 from pathlib import Path
+from typing import override
 from urllib.parse import urlsplit
 
 import msgspec
 import requests
 from requests.adapters import HTTPAdapter
-from typing_extensions import override
 
 from broker.common.certfiles.x509_fields import PARSE_ERRORS, load_third_party_certificate
 from broker.common.errors import FileRejectedError, MalformedMessageError, NoMeshError

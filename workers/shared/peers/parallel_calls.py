@@ -6,7 +6,7 @@ unreachable peer does not delay the others. Sessions are reused across iteration
 
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from functools import partial
-from typing import Generic, Protocol, Self, TypeVar
+from typing import Protocol, Self
 
 import msgspec
 
@@ -23,13 +23,11 @@ from workers.shared.peers.threaded_calls import ANSWER_BYTES_MAX, AbortableSessi
 GRACE_MS = 50
 """Extra wait, so that a call that hits its own timeout can still report its error."""
 
-A = TypeVar("A", bound=msgspec.Struct)
-
 
 class PeerSessionProtocol(AbortableSession, Protocol):
     """The part of `PeerSession` that worker loops use."""
 
-    def call(
+    def call[A: msgspec.Struct](
         self,
         endpoint: NodeEndpoint,
         method: str,
@@ -60,11 +58,7 @@ class PeerSessionProtocol(AbortableSession, Protocol):
         ...
 
 
-T = TypeVar("T")
-K = TypeVar("K", bound=Hashable)
-
-
-class ParallelPeerCaller(Generic[K]):
+class ParallelPeerCaller[K: Hashable]:
     """Runs parallel calls to peers identified by keys, with at most one call per peer.
 
     Args:
@@ -83,7 +77,7 @@ class ParallelPeerCaller(Generic[K]):
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def call_peers_in_parallel(
+    def call_peers_in_parallel[T](
         self,
         calls: Mapping[K, Callable[[PeerSessionProtocol], T]],
         ctx: WorkerContext | InterruptibleWait,
@@ -132,7 +126,7 @@ class ParallelPeerCaller(Generic[K]):
         self._discard_sessions()
         self._calls.close()
 
-    def _start_calls(
+    def _start_calls[T](
         self, calls: Mapping[K, Callable[[PeerSessionProtocol], T]], paths: Paths
     ) -> set[K]:
         """Start a call to each peer that has no pending call, and return their keys.

@@ -12,8 +12,9 @@ import msgspec
 
 from broker.common.errors import MeshError, NotPrimaryError, UnavailableError
 from broker.common.runtime.paths import Paths
+from broker.wire.base import Body, Reply
 from broker.wire.node import Membership, NodeEndpoint
-from broker.wire.routes.declaration import B, NodeRoute, R
+from broker.wire.routes.declaration import NodeRoute
 from workers.shared.membership import load_membership
 from workers.shared.peers.route_calls import call_route
 from workers.shared.peers.session_factory import make_peer_session_factory
@@ -42,7 +43,7 @@ class PrimaryRelay:
             self._calls.wakeup.fileno(), self._complete_finished_relay_requests
         )
 
-    async def call(
+    async def call[B: Body | None, R: Reply](
         self,
         primary: NodeEndpoint,
         route: NodeRoute[B, R],
@@ -77,7 +78,7 @@ class PrimaryRelay:
         for _session, future in self._waiting.values():
             future.cancel()
 
-    def _acquire_session(self) -> "PeerSession":
+    def _acquire_session(self) -> PeerSession:
         membership = load_membership(self._paths)
         if membership is None:
             raise NotPrimaryError("this host is not in a mesh")

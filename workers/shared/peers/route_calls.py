@@ -2,15 +2,16 @@
 
 from typing import TYPE_CHECKING
 
+from broker.wire.base import Body, Reply
 from broker.wire.node import NodeEndpoint
-from broker.wire.routes.declaration import B, NodeRoute, R
+from broker.wire.routes.declaration import NodeRoute
 
 if TYPE_CHECKING:
     from workers.shared.peers.parallel_calls import PeerSessionProtocol
 
 
-def call_route(
-    session: "PeerSessionProtocol",
+def call_route[B: Body | None, R: Reply](
+    session: PeerSessionProtocol,
     endpoint: NodeEndpoint,
     route: NodeRoute[B, R],
     body: B,

@@ -18,7 +18,7 @@ import threading
 import warnings
 from collections.abc import Mapping, Sequence
 from types import TracebackType
-from typing import Self, TypeVar
+from typing import Self
 
 import msgspec
 from cryptography import x509
@@ -70,8 +70,6 @@ __all__ = [
     "require_issued_to_member",
 ]
 
-A = TypeVar("A", bound=msgspec.Struct)
-
 
 class PinnedSession:
     """An HTTPS session without a client certificate, for the enrollment port.
@@ -118,7 +116,7 @@ class PinnedSession:
     ) -> None:
         self.close()
 
-    def get(
+    def get[A: msgspec.Struct](
         self, urls: Sequence[str], kind: type[A], *, headers: Mapping[str, str] | None = None
     ) -> A:
         """GET from the first reachable URL and decode the JSON. Raises like `PeerSession.call`."""
@@ -136,7 +134,7 @@ class PinnedSession:
         request = OutboundRequest(method, content, self._timeout_s, bytes_max=bytes_max)
         return send_to_first_reachable_url(self._session, urls, request)
 
-    def post(self, urls: Sequence[str], body: Body, kind: type[A]) -> A:
+    def post[A: msgspec.Struct](self, urls: Sequence[str], body: Body, kind: type[A]) -> A:
         """POST to the first reachable URL and decode the JSON. Raises like `PeerSession.call`."""
         content = msgspec.json.encode(body)
         return decode_json_response(
@@ -238,7 +236,7 @@ class PeerSession:
     ) -> None:
         self.close()
 
-    def call(
+    def call[A: msgspec.Struct](
         self,
         endpoint: NodeEndpoint,
         method: str,

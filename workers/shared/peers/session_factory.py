@@ -19,9 +19,7 @@ class SessionFactory(Protocol):
     `server_id`, if set, is the member ID that the server must have.
     """
 
-    def __call__(
-        self, paths: Paths, membership: Membership, server_id: str = "", /
-    ) -> "PeerSession":
+    def __call__(self, paths: Paths, membership: Membership, server_id: str = "", /) -> PeerSession:
         """Open a session for this membership."""
         ...
 
@@ -33,7 +31,7 @@ def make_peer_session_factory(timeout_s: float) -> SessionFactory:
     """
     shared: dict[Membership, ClientCredentials] = {}
 
-    def open_session(paths: Paths, membership: Membership, server_id: str = "") -> "PeerSession":
+    def open_session(paths: Paths, membership: Membership, server_id: str = "") -> PeerSession:
         from workers.shared.peers.session import ClientCredentials, PeerSession  # noqa: PLC0415 (costs 12 MB; see the module docstring)
 
         if membership not in shared:

@@ -14,7 +14,7 @@ import select
 import threading
 from collections.abc import Callable, Hashable
 from queue import Empty, SimpleQueue
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 import msgspec
 
@@ -31,9 +31,6 @@ POLL_INTERVAL_MS = 1_000
 
 ANSWER_BYTES_MAX = 1_048_576
 """Default maximum size of a response."""
-
-K = TypeVar("K", bound=Hashable)
-A = TypeVar("A")
 
 
 class NoClientCertificateError(NotAMemberError):
@@ -73,7 +70,7 @@ class _RunningCall(msgspec.Struct):
     deadline_ms: Millis | None
 
 
-class ThreadedCalls(Generic[K, A]):
+class ThreadedCalls[K: Hashable, A]:
     """A set of blocking calls that run in threads, with at most one call per key."""
 
     def __init__(self) -> None:
@@ -172,7 +169,7 @@ class ThreadedCalls(Generic[K, A]):
         self.wakeup.set()
 
 
-def run_with_heartbeats(
+def run_with_heartbeats[A](
     waiter: Waiter, session: AbortableSession, call: Callable[[], A], timeout_ms: int | None = None
 ) -> A:
     """Run a blocking call in a thread while the worker keeps sending heartbeats.

@@ -6,13 +6,12 @@ Other modules use `workers.shared.peers.session`, which lists the invariants.
 import re
 import ssl
 from collections.abc import Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any, override
 from urllib.parse import urlsplit
 
 import msgspec
 import requests
 from requests.adapters import HTTPAdapter
-from typing_extensions import override
 from urllib3.exceptions import HTTPError
 from urllib3.util import Timeout
 
@@ -71,8 +70,6 @@ _DISCONNECT_MARKERS = (
 """A server that rejects a client certificate often closes before its TLS alert is delivered."""
 _DECISIVE_REASONS = (Reason.PEER_IDENTITY_MISMATCH, Reason.PEER_HUNG_UP, Reason.PEER_REFUSED)
 """If the addresses of a peer fail in different ways, the first of these is the error's reason."""
-
-A = TypeVar("A", bound=msgspec.Struct)
 
 
 class RedirectToPrimaryError(errors.NotPrimaryError):
@@ -317,7 +314,7 @@ def parse_error_response(status: int, raw: bytes, retry_after: str = "") -> erro
     try:
         problem = msgspec.json.decode(raw, type=ProblemDocument)
         code = errors.ErrorCode(problem.code)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ValueError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ValueError:
         return errors.MalformedMessageError(
             f"the peer returned HTTP status {status} without a recognized error code"
         )
@@ -387,7 +384,7 @@ def _get_url_host_and_port(url: str) -> str:
     return urlsplit(url).netloc
 
 
-def decode_json_response(raw: bytes, kind: type[A]) -> A:
+def decode_json_response[A: msgspec.Struct](raw: bytes, kind: type[A]) -> A:
     """Decode a JSON response as `kind`.
 
     Raises:

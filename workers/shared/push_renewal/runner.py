@@ -8,7 +8,7 @@ runner.
 
 from collections.abc import Callable
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from broker.common.clock import boottime_ms
 from broker.common.errors import InternalError, LeaseLostError, MeshError, StorageError
@@ -32,7 +32,6 @@ LEASE_POLL_MS_MIN = 20
 LEASE_POLL_MS_MAX = 5_000
 """Bounds on the polling interval for new work. No event wakes the runner while it is busy."""
 
-R = TypeVar("R", bound=Reply)
 OpenMemberSession = Callable[[str], PeerSessionProtocol]
 """Opens a session that accepts only the member with the given ID."""
 
@@ -44,7 +43,7 @@ class WorkLeaseProvider(Protocol):
     heartbeat before a request that may be slow.
     """
 
-    def ask(self, request: Request, kind: type[R], /) -> R:
+    def ask[R: Reply](self, request: Request, kind: type[R], /) -> R:
         """Send a request and return the reply. Raises `MeshError` for an error reply."""
         ...
 

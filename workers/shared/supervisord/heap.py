@@ -18,10 +18,7 @@ from types import CodeType
 
 from broker.common.runtime.heap_sharing import HeapSharing
 
-TESTED_VERSIONS = frozenset({(3, 11), (3, 12), (3, 13)})
-_VERSIONS_WITH_IMMORTAL_OBJECTS = frozenset({(3, 12), (3, 13)})
-_IMMORTAL_COUNT = 0xFFFF_FFFF
-"""`_Py_IMMORTAL_REFCNT` in the 64-bit builds of Python 3.12 and 3.13."""
+TESTED_VERSIONS = frozenset({(3, 14), (3, 15)})
 _IMMORTAL_COUNT_MIN = 0x8000_0000
 _BATCH_SIZE = 500
 """Objects to mark at a time, so few that what they refer to is still in the processor's cache."""
@@ -38,10 +35,7 @@ _START_BRK_FIELD = 47 - 3
 def freeze_existing_objects(*, share: bool) -> HeapSharing:
     """Keep the garbage collector away from existing objects, and if `share`, stop counting them."""
     # Evicting an entry of the type attribute cache would change a reference count elsewhere.
-    if sys.version_info >= (3, 13):
-        sys._clear_internal_caches()  # noqa: SLF001 (documented under this name)
-    else:
-        sys._clear_type_cache()  # noqa: SLF001
+    sys._clear_internal_caches()  # noqa: SLF001 (documented under this name)
     gc.collect()  # without a full collection, a node needs 2 MB more
     sharing = _make_objects_immortal() if share else HeapSharing.DISABLED
     gc.freeze()
@@ -53,7 +47,7 @@ def fill_gaps(sharing: HeapSharing) -> None:
 
     Those pages are resident already, so this costs next to no memory.
     """
-    if sharing in {HeapSharing.ACTIVE, HeapSharing.PARTIAL}:
+    if sharing is HeapSharing.ACTIVE:
         _fill_object_allocator_gaps()
         _fill_malloc_gaps()
 
@@ -71,26 +65,24 @@ def _is_tested_build() -> bool:
 def _make_objects_immortal() -> HeapSharing:
     if not _is_tested_build():
         return HeapSharing.UNSUPPORTED
-    if sys.version_info[:2] not in _VERSIONS_WITH_IMMORTAL_OBJECTS:
-        return HeapSharing.PARTIAL
-    set_count = _find_reference_count_setter()
-    if not _passes_self_check(set_count):
+    immortalize = _find_immortalizer()
+    if immortalize is None or not _passes_self_check(immortalize):
         return HeapSharing.SELF_CHECK_FAILED
     pending = gc.get_objects()
     while pending:
         batch = pending[-_BATCH_SIZE:]
         del pending[-_BATCH_SIZE:]
-        pending += _mark(batch, set_count)
+        pending += _mark(batch, immortalize)
     return HeapSharing.ACTIVE
 
 
-def _mark(objects: list[object], set_count: Callable[[int, int], None]) -> list[object]:
+def _mark(objects: list[object], immortalize: Callable[[int], None]) -> list[object]:
     """Mark those of the objects that are still mortal, and return what they refer to."""
     marked = []
     hidden: list[object] = []  # the references that the garbage collector does not follow
     for item in objects:
         if sys.getrefcount(item) < _IMMORTAL_COUNT_MIN:
-            set_count(id(item), _IMMORTAL_COUNT)
+            immortalize(id(item))
             marked.append(item)
             if type(item) is dict:
                 hidden += item
@@ -99,33 +91,22 @@ def _mark(objects: list[object], set_count: Callable[[int, int], None]) -> list[
     return gc.get_referents(*marked) + hidden
 
 
-def _find_reference_count_setter() -> Callable[[int, int], None]:
-    """Return `Py_SET_REFCNT`, which the stable ABI exports as a function since Python 3.13."""
-    if hasattr(ctypes.pythonapi, "_Py_SetRefcnt"):
-        prototype = ctypes.PYFUNCTYPE(None, ctypes.c_void_p, ctypes.c_ssize_t)
-        return prototype(("_Py_SetRefcnt", ctypes.pythonapi))
-    return _write_reference_count
+def _find_immortalizer() -> Callable[[int], None] | None:
+    """Return `_Py_SetImmortal`. Its public wrapper refuses an object with several references."""
+    if not hasattr(ctypes.pythonapi, "_Py_SetImmortal"):
+        return None
+    return ctypes.PYFUNCTYPE(None, ctypes.c_void_p)(("_Py_SetImmortal", ctypes.pythonapi))
 
 
-def _write_reference_count(address: int, count: int) -> None:
-    ctypes.c_ssize_t.from_address(address).value = count
-
-
-def _passes_self_check(set_count: Callable[[int, int], None]) -> bool:
-    """Check on a throwaway object where its count is, and that marking it stops the counting."""
+def _passes_self_check(immortalize: Callable[[int], None]) -> bool:
+    """Check on a throwaway object that marking it stops the counting."""
     probe = object()
-    count = ctypes.c_ssize_t.from_address(id(probe))
-    before = count.value
     references = [probe]
-    if count.value != before + 1 or sys.getrefcount(None) < _IMMORTAL_COUNT_MIN:
-        return False
-    set_count(id(probe), _IMMORTAL_COUNT)
-    # Python 3.14 releases a C function's result without checking for this count.
-    next(iter(references))
-    references.append(probe)
-    after_increment = count.value
-    references.clear()
-    return after_increment == count.value == _IMMORTAL_COUNT
+    immortalize(id(probe))
+    count = sys.getrefcount(probe)
+    next(iter(references))  # the result of a C function is released by a path of its own
+    references *= 3
+    return sys.getrefcount(probe) == count >= _IMMORTAL_COUNT_MIN
 
 
 def _fill_object_allocator_gaps() -> None:

@@ -62,7 +62,7 @@ class PreloadedPrograms(msgspec.Struct, frozen=True):
     fingerprint: str
 
     @classmethod
-    def load(cls, config: str = "") -> "PreloadedPrograms":
+    def load(cls, config: str = "") -> PreloadedPrograms:
         """Import the programs named in a supervisord configuration, or all if it is empty.
 
         Nothing is preloaded if PYTHONPATH is set, because it may shadow modules or hook interpreter
@@ -84,7 +84,7 @@ class PreloadedPrograms(msgspec.Struct, frozen=True):
         return cls.from_files(frozenset(programs), files)
 
     @classmethod
-    def from_files(cls, programs: frozenset[str], files: Iterable[str]) -> "PreloadedPrograms":
+    def from_files(cls, programs: frozenset[str], files: Iterable[str]) -> PreloadedPrograms:
         """Record that these programs were imported from the current state of these files."""
         text = "\0".join(sorted(files))
         return cls(programs, text, _hash_file_metadata(text))
@@ -117,7 +117,7 @@ def read_config_file_named_in_argv(argv: Sequence[str]) -> str:
     """Read the configuration file given by `-c`, so that only its programs are preloaded."""
     try:
         return Path(argv[argv.index("-c") + 1]).read_text(encoding="utf-8")
-    except (ValueError, IndexError, OSError):
+    except ValueError, IndexError, OSError:
         return ""  # supervisord reports the error itself
 
 
@@ -127,7 +127,7 @@ def read_node_settings(argv: Sequence[str]) -> tuple[Settings, Paths] | None:
         file = Path(argv[argv.index("-c") + 1]).with_name("certmesh.toml")
         settings = load_settings(file)
         return settings, resolve_node_paths(file, settings)
-    except (ValueError, IndexError, SettingsError):
+    except ValueError, IndexError, SettingsError:
         return None  # the programs report the error
 
 

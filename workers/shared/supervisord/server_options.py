@@ -72,7 +72,7 @@ class PreloadingServerOptions(ServerOptions):  # type: ignore[misc]  # superviso
         if not self._is_preload_checked:
             self._is_preload_current = self._preloaded.is_current()
         sharing = self._interface.sharing
-        if not self._is_preload_current and sharing in {HeapSharing.ACTIVE, HeapSharing.PARTIAL}:
+        if not self._is_preload_current and sharing is HeapSharing.ACTIVE:
             self._interface.sharing = HeapSharing.OUTDATED
         if not self._has_forked:
             self._has_forked = True

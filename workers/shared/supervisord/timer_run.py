@@ -22,7 +22,6 @@ import msgspec
 from msgspec.structs import replace
 
 from broker.client import BrokerClient
-from broker.client.protocol import R
 from broker.common.clock import boottime_ms, wall_clock_s
 from broker.common.errors import DeadlineError, InternalError, MeshError
 from broker.common.runtime.exit_codes import Exit
@@ -34,7 +33,7 @@ from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
 from broker.common.text import TEXT_LENGTH_MAX
 from broker.common.units import BACKDATE_S
-from broker.wire.base import Request
+from broker.wire.base import Reply, Request
 from broker.wire.cluster.signed_statements import SignedStatementGossip
 from broker.wire.hosts.roster import GetHeartbeatPlan, HeartbeatPlan
 from broker.wire.ids import Service
@@ -231,7 +230,7 @@ class TimerMemberRun:
         plan = self._ask_broker(Service.HEARTBEAT, GetHeartbeatPlan(), HeartbeatPlan)
         return replace(plan, gossip=SignedStatementGossip(), witness=None, missed=())
 
-    def _ask_broker(self, service: Service, request: Request, kind: type[R]) -> R:
+    def _ask_broker[R: Reply](self, service: Service, request: Request, kind: type[R]) -> R:
         """Send one request. Closing the client ends its threads, so it is safe to fork again."""
         with BrokerClient(self._paths, service, service.value) as client:
             client.introduce()

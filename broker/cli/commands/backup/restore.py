@@ -54,7 +54,7 @@ def verify_or_restore_backup(paths: Paths, file: Path, params: RestoreParams) ->
         raise msgspec.json.decode(
             process.output, type=subprocesses.HelperProcessErrorOutput
         ).to_exception()
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except msgspec.MsgspecError, UnicodeDecodeError:
         raise subprocesses.build_helper_crash_error("broker", process.status, paths) from None
 
 

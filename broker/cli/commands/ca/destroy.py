@@ -58,7 +58,7 @@ def destroy(ctx: CLIContext, *, mesh: str, only_rehearsal: bool) -> int:
     was_running = stop_for_restart(ctx)
     try:
         result = _run_destroy_subprocess(ctx, DestroyParams(mesh, ctx.operator or "operator"))
-    except (ConflictError, NotPrimaryError):
+    except ConflictError, NotPrimaryError:
         if was_running:  # nothing was changed, so restart the node
             start_node(ctx)
         raise
@@ -119,7 +119,7 @@ def _run_destroy_subprocess(ctx: CLIContext, params: DestroyParams) -> DestroyRe
         raise msgspec.json.decode(
             process.output, type=subprocesses.HelperProcessErrorOutput
         ).to_exception()
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except msgspec.MsgspecError, UnicodeDecodeError:
         raise subprocesses.build_helper_crash_error("broker", process.status, paths) from None
 
 

@@ -46,7 +46,7 @@ def replace(
     _hand_over(ctx, proposal, path)
     try:
         api.call(msgspec.structs.replace(request, new_kit=proposal.secret))
-    except (MeshError, KeyboardInterrupt):
+    except MeshError, KeyboardInterrupt:
         ctx.screen.print_note(
             f"keep both kits until you have checked whether {proposal.kit_id} is the one in use: "
             "certmesh ca show"

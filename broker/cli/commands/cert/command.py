@@ -95,7 +95,7 @@ def _fill_in_sans_from_cert_file(view: CertificateView, directory: Path) -> Cert
         return msgspec.structs.replace(
             view, sans=certificates.read_leaf_summary(directory / "live" / "cert.pem").names
         )
-    except (OSError, errors.MeshError):
+    except OSError, errors.MeshError:
         return view
 
 
@@ -358,7 +358,7 @@ def needs_renewal(ctx: CLIContext, *, file: str | None, expires_in: Duration | N
     try:
         leaf = _read_certificate(file or str(get_live_certificate_dir(ctx) / "cert.pem"))
         due_at = leaf.not_after - expires_in.s if expires_in else _find_due_time(ctx, leaf)
-    except (FileNotFoundError, errors.NoMeshError):
+    except FileNotFoundError, errors.NoMeshError:
         return _print_needs_renewal_result(ctx, EXIT_MISSING, "missing")
     except errors.MeshError as error:
         print_error_and_get_exit_status("certmesh cert needs-renewal", error, as_json=ctx.json)

@@ -63,7 +63,7 @@ def inspect_file(ctx: CLIContext, *, file: str, password_file: str) -> int:
     return Exit.ATTENTION if any(item.problem for item in items) else Exit.OK
 
 
-def _describe(ctx: CLIContext, source: str, password_file: str, now: int) -> "list[Description]":
+def _describe(ctx: CLIContext, source: str, password_file: str, now: int) -> list[Description]:
     from broker.common.certfiles import describe, describe_ssh, objections, pem  # noqa: PLC0415 (slow import)
 
     content, name = read_file_or_stdin(source)
@@ -92,5 +92,5 @@ def _read_mesh_trust_files(ctx: CLIContext) -> tuple[bytes, bytes] | None:
     try:
         directory = ctx.paths.trust
         return (directory / "ca.pem").read_bytes(), (directory / "crl.pem").read_bytes()
-    except (OSError, MeshError):
+    except OSError, MeshError:
         return None

@@ -292,7 +292,7 @@ def run_drill_subprocess(ctx: CLIContext, subcommand: str, progress_text: str) -
         )
     try:
         return msgspec.json.decode(process.output, type=DrillReport)
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except msgspec.MsgspecError, UnicodeDecodeError:
         raise build_helper_crash_error("broker", process.status, paths) from None
 
 

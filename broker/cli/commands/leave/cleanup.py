@@ -57,7 +57,7 @@ def read_leave_marker(paths: Paths) -> LeaveInProgressMarker | None:
     """
     try:
         marker = decode_json(paths.leave_marker.read_bytes(), LeaveInProgressMarker)
-    except (OSError, MalformedMessageError):
+    except OSError, MalformedMessageError:
         return None
     archived_membership = paths.data / marker.place / paths.membership.name
     return None if os.path.lexists(archived_membership) else marker

@@ -139,7 +139,7 @@ def require_no_ca_key(ctx: CLIContext, membership: Membership) -> None:
         return
     try:
         node = ctx.create_api_client().call(GetNode())
-    except (errors.UnavailableError, errors.NoMeshError):
+    except errors.UnavailableError, errors.NoMeshError:
         node = None
     if node is None or not node.put_out:
         raise errors.ConflictError(
@@ -215,7 +215,7 @@ def _find_primary_endpoint(ctx: CLIContext) -> NodeEndpoint | None:
     """Return the primary's endpoint, or None if the node is stopped or does not know it."""
     try:
         mesh = ctx.create_api_client().call(GetNode()).mesh
-    except (errors.UnavailableError, errors.NoMeshError):
+    except errors.UnavailableError, errors.NoMeshError:
         return None
     return mesh.primary if mesh is not None else None
 

@@ -160,7 +160,7 @@ def _read_local_names(ctx: CLIContext, entry: Deployment) -> tuple[str, ...]:
     try:
         directory = service_files.find_directory(ctx.paths, entry.host)
         leaf = ServiceFiles(entry.host, directory, entry.name).read_leaf()
-    except (OSError, MeshError):
+    except OSError, MeshError:
         return ()
     return tuple(leaf.names) if leaf else ()
 

@@ -359,7 +359,7 @@ def _is_answering(address: str) -> bool:
             connection.request("GET", "/check")
             with connection.getresponse() as response:
                 return response.getheader(VERDICT_HEADER) == "invalid"
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return False
 
 

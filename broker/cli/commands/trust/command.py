@@ -1,11 +1,10 @@
 """`certmesh trust`: add or remove the root certificate in this machine's trust stores."""
 
 from collections.abc import Callable, Iterable
-from typing import Any
+from typing import Any, override
 
 import click
 from msgspec.structs import asdict, replace
-from typing_extensions import override
 
 from broker.cli.commands.trust.check import check
 from broker.cli.commands.trust.page import page

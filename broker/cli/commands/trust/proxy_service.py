@@ -36,7 +36,7 @@ def choose(ctx: CLIContext, proxy: str, site: TLSProbeTarget, *, is_public: bool
     try:
         directory = service_files.find_directory(ctx.paths, load_own_membership(ctx).host)
         configs = sorted(list_configs(directory), key=lambda config: config.label != usual)
-    except (MeshError, OSError):
+    except MeshError, OSError:
         return ProxyService(usual, get_certificate_directory(usual))
     for config in configs:
         if is_public and not config.source:

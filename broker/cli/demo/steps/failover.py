@@ -79,7 +79,7 @@ def _check_ca_key_encrypted_on_disk(directory: Path) -> None:
         )
         try:
             serialization.load_der_private_key(content, password=None)
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             continue
         raise StepError(f"{path} is an unencrypted private key")
 

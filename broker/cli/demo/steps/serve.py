@@ -6,11 +6,10 @@ import shutil
 import socket
 import subprocess
 import sys
-from typing import Any
+from typing import Any, override
 
 import requests
 from requests.adapters import HTTPAdapter
-from typing_extensions import override
 
 from broker.cli.demo import nginx, tls
 from broker.cli.demo.checks import fail_step_unless, poll_until

@@ -125,6 +125,6 @@ def _check_keys_encrypted(directory: Path) -> None:
 def _check_not_plain_der_key(path: Path) -> None:
     try:
         serialization.load_der_private_key(path.read_bytes(), password=None)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return
     raise StepError(f"{path} is an unencrypted private key")

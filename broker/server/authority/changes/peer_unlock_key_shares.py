@@ -9,10 +9,9 @@ disconnected peer relies on the newest trust bundle it has.
 """
 
 import re
-from typing import Annotated
+from typing import Annotated, override
 
 from msgspec import Meta
-from typing_extensions import override
 
 from broker.common import errors
 from broker.common.runtime.log_events import EventName

@@ -165,7 +165,7 @@ def _unlock_current_root_key(params: NextCAParams) -> bytes:
     """
     try:
         return params.old_root_key.decrypt(params.passphrase, params.kit_text)
-    except (NotFoundError, BadPassphraseError):
+    except NotFoundError, BadPassphraseError:
         if params.kit_text:
             raise
         if params.old_root_key.local is not None and not params.without_kit:

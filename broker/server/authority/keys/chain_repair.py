@@ -75,14 +75,14 @@ def _write_certificate(path: Path, certificate: x509.Certificate | None) -> None
 def _read_certificate_file(path: Path) -> x509.Certificate | None:
     try:
         return _try_parse_pem_certificate(path.read_text(encoding="ascii"))
-    except (OSError, UnicodeDecodeError):
+    except OSError, UnicodeDecodeError:
         return None
 
 
 def _try_parse_pem_certificate(text: str) -> x509.Certificate | None:
     try:
         return parse_der_certificate(pem_to_der(text))
-    except (MalformedMessageError, ValueError):
+    except MalformedMessageError, ValueError:
         return None
 
 

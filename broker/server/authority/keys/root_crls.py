@@ -38,6 +38,6 @@ def find_root_crl(authority: AuthorityState, root: bytes, fetched: bytes = b"") 
         try:
             if der and verify_crl(der, root, None) is not None:
                 return der
-        except (ValueError, MeshError):
+        except ValueError, MeshError:
             continue
     return b""

@@ -354,7 +354,7 @@ def _encode_sealed_keys(sealed: SealedKeys) -> bytes:
 def _load_certificate(path: Path) -> x509.Certificate:
     try:
         return parse_der_certificate(authority.pem_to_der(_read_public_file(path).decode("ascii")))
-    except (errors.MalformedMessageError, UnicodeDecodeError):
+    except errors.MalformedMessageError, UnicodeDecodeError:
         raise _build_damaged_file_error(path, "expected exactly one PEM certificate") from None
     except ValueError as error:
         raise _build_damaged_file_error(path, str(error)) from None

@@ -241,7 +241,7 @@ def revoke_certificates_best_effort(
                 record_revocation(
                     ledger, batch, build_certificate_record(ledger, row, reason), actor
                 )
-            except (CannotRevokeOwnCertificateError, StandbyTooOldError):
+            except CannotRevokeOwnCertificateError, StandbyTooOldError:
                 failed.append(row.serial)
     return tuple(failed)
 

@@ -217,5 +217,5 @@ def _read_node_certificate_fingerprint(replication: ReplicationState) -> str:
     live = replication.paths.certificates / replication.node.host / "live" / "cert.pem"
     try:
         return compute_sha256_fingerprint(pem_to_der(live.read_text(encoding="ascii")))
-    except (OSError, UnicodeDecodeError):
+    except OSError, UnicodeDecodeError:
         raise ConflictError("this host does not have a certificate", retry_after_ms=1000) from None

@@ -73,7 +73,7 @@ def _find_renames_missing_from_batch(
             map(conflict_resolution.UnreplicatedEntry.from_submitted_entry, renames),
             lambda member_id: replication.ledger.member(member_id) is not None,
         )
-    except (MalformedMessageError, UnknownKindError):
+    except MalformedMessageError, UnknownKindError:
         return []  # written by another release; the adopting node reports it
     missing = {orphan.origin.hash for orphan in later} - {line.hash for line in page}
     return [line for line in renames if line.hash in missing]

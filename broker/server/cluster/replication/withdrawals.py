@@ -42,7 +42,7 @@ class _Grant(msgspec.Struct, frozen=True):
     names: tuple[str, ...]
     below: tuple[str, ...] = ()
 
-    def __sub__(self, other: "_Grant") -> "_Grant":
+    def __sub__(self, other: _Grant) -> _Grant:
         return _Grant(
             tuple(name for name in self.names if name not in other.names),
             tuple(domain for domain in self.below if domain not in other.below),

@@ -8,8 +8,7 @@ that changes memory so that later handlers in the batch see the change must add 
 
 from collections.abc import Callable, Sequence
 from functools import partial
-
-from typing_extensions import override
+from typing import override
 
 from broker.common.errors import ConflictError, NotPrimaryError, StorageError
 from broker.common.units import UnixSeconds
@@ -168,7 +167,7 @@ class Batch:
         self._begin_transaction_if_needed()
         self._ledger.delete_replies_before(cutoff)
 
-    def make_read_only(self) -> "ReadOnlyBatch":
+    def make_read_only(self) -> ReadOnlyBatch:
         """Return a batch that checks a record as this one does, and then refuses to write it."""
         return ReadOnlyBatch(
             self._ledger, self.now, self._may_append, require_replicable=self._require_replicable

@@ -55,7 +55,7 @@ class Caller(NamedTuple):
     """
 
     identity: bytes
-    socket: "zmq.Socket[bytes]"
+    socket: zmq.Socket[bytes]
     service: Service | None
     request_id: bytes
     ttl_ms: int

@@ -181,7 +181,7 @@ class Dispatcher:
             caller = self._hooks.identify(incoming, call.request_id, call.ttl_ms)
             batch = ReadOnlyBatch(self.core.ledger, wall_clock_s(), may_append=lambda: False)
             reply = self._call_handler(batch, caller, call.request, bound)
-        except (errors.MeshError, WriteDeferredError):
+        except errors.MeshError, WriteDeferredError:
             return None  # an error may need an audit row
         assert not isinstance(reply, DeferredReply), f"read-only handler deferred {call.request}"
         self._hooks.on_handled(call.request, reply)

@@ -41,7 +41,7 @@ class FDExhaustionGuard:
     """
 
     def __init__(
-        self, context: "zmq.Context[PlainSocket]", listeners: Mapping[Path, PlainSocket]
+        self, context: zmq.Context[PlainSocket], listeners: Mapping[Path, PlainSocket]
     ) -> None:
         self._listeners = dict(listeners)
         self._monitors = tuple(
@@ -120,7 +120,7 @@ class FDExhaustionGuard:
 
 @contextlib.contextmanager
 def open_fd_exhaustion_guard(
-    context: "zmq.Context[PlainSocket]", listeners: Mapping[Path, PlainSocket]
+    context: zmq.Context[PlainSocket], listeners: Mapping[Path, PlainSocket]
 ) -> Iterator[FDExhaustionGuard]:
     """Create an `FDExhaustionGuard` and close it on exit."""
     guard = FDExhaustionGuard(context, listeners)

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from inspect import signature
 from types import ModuleType
-from typing import Any, NamedTuple, TypeVar, get_args
+from typing import Any, NamedTuple, get_args
 
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller, DeferredReply
@@ -13,8 +13,6 @@ from broker.wire.base import Request
 from broker.wire.cluster.failover import PromoteNode
 from broker.wire.ids import Service
 from broker.wire.messages import AnyReply
-
-F = TypeVar("F", bound=Callable[[Any, Batch, Caller, Any], AnyReply | DeferredReply])
 
 ALL_SERVICES = frozenset(Service)
 """All services. Even one with no other permissions may register, send heartbeats and deregister."""
@@ -73,7 +71,7 @@ class RequestHandler(NamedTuple):
 _DECLARED: list[RequestHandler] = []
 
 
-def handler(
+def handler[F: Callable[[Any, Batch, Caller, Any], AnyReply | DeferredReply]](
     *,
     by: Service | frozenset[Service],
     remembered: bool = False,

@@ -64,7 +64,7 @@ class RemoteWorkerListener(Protocol):
     """The listener for remote workers."""
 
     @property
-    def sockets(self) -> tuple["zmq.Socket[bytes]", ...]:
+    def sockets(self) -> tuple[zmq.Socket[bytes], ...]:
         """The sockets to poll. They can change, so read this before every poll."""
 
     def tick(self, batch: Batch, now_ms: Millis) -> None:
@@ -92,9 +92,9 @@ class BrokerLoop:
         dispatcher: Dispatcher,
         periodic: PeriodicRunner,
         *,
-        control: "zmq.Socket[bytes]",
-        requests: "zmq.Socket[bytes]",
-        events: "zmq.Socket[bytes]",
+        control: zmq.Socket[bytes],
+        requests: zmq.Socket[bytes],
+        events: zmq.Socket[bytes],
         remote: RemoteWorkerListener | None = None,
         fd_guard: FDExhaustionGuard | None = None,
     ) -> None:
@@ -189,7 +189,7 @@ class BrokerLoop:
                     poller.unregister(socket)
         self._served_ms += boottime_ms() - started_ms
 
-    def _serve_or_postpone_request(self, socket: "zmq.Socket[bytes]") -> None:
+    def _serve_or_postpone_request(self, socket: zmq.Socket[bytes]) -> None:
         incoming = _receive_message(socket)
         if incoming is None:
             return
@@ -217,7 +217,7 @@ class BrokerLoop:
 
     def _dispatch_local_socket_messages(
         self,
-        socket: "zmq.Socket[bytes]",
+        socket: zmq.Socket[bytes],
         batch: Batch,
         outgoing: list[OutgoingReply],
         until_ms: int,
@@ -300,7 +300,7 @@ class BrokerLoop:
             self._dispatcher.finish(batch, [])
 
 
-def _receive_message(socket: "zmq.Socket[bytes]") -> IncomingMessage | None:
+def _receive_message(socket: zmq.Socket[bytes]) -> IncomingMessage | None:
     """Return the next message with its sender's credentials, or None if there is none."""
     if not int(socket.getsockopt(zmq.EVENTS)) & READABLE:
         return None  # every batch ends here, and this costs a third of a failed recv

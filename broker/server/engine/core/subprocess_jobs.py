@@ -45,7 +45,7 @@ def run_broker_subcommand(
     try:
         error = msgspec.json.decode(process.stdout, type=dict[str, str])
         error_class = map_error_codes_to_classes()[ErrorCode(error["code"])]
-    except (msgspec.MsgspecError, KeyError, ValueError):
+    except msgspec.MsgspecError, KeyError, ValueError:
         stderr = process.stderr.decode(errors="replace")[-500:]
         raise InternalError(
             f"the {subcommand} subcommand exited with status {process.returncode}: {stderr}"

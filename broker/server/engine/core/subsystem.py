@@ -1,7 +1,8 @@
 """Base class of each subsystem's state."""
 
+from typing import override
+
 import msgspec
-from typing_extensions import override
 
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings

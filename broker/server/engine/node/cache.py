@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 from functools import partial
-from typing import Generic, TypeVar
 
 import msgspec
 
@@ -13,10 +12,8 @@ from broker.server.rules.pki.cross_sign import find_earliest_not_after
 from broker.wire.hosts.roster import KeyHolder
 from broker.wire.node import Membership
 
-T = TypeVar("T")
 
-
-class SingleValueCache(Generic[T]):
+class SingleValueCache[T]:
     """Caches one value together with the key under which it was read.
 
     Use a row's hash as the key, not its sequence number, which can be reused after a rollback.

@@ -124,9 +124,7 @@ def require_sqlite_ledger_backend(settings: Settings) -> None:
 
 
 @contextmanager
-def open_postgres_backend(
-    settings: Settings, paths: Paths, node: str
-) -> Iterator["PostgresBackend"]:
+def open_postgres_backend(settings: Settings, paths: Paths, node: str) -> Iterator[PostgresBackend]:
     """Yield a connection to the ledger's database, for operations on the whole ledger."""
     server = _connect_database(settings, paths, node)
     try:
@@ -136,7 +134,7 @@ def open_postgres_backend(
         server.connection.close()
 
 
-def _connect_database(settings: Settings, paths: Paths, node: str) -> "PostgresBackend":
+def _connect_database(settings: Settings, paths: Paths, node: str) -> PostgresBackend:
     _require_postgres_driver()
     from broker.server.ledger.postgres.backend import PostgresBackend  # noqa: PLC0415 (optional dependency)
 
@@ -326,7 +324,7 @@ def _read_last_verified_journal_head(paths: Paths) -> JournalHead | None:
         marker = decode_json(
             (paths.broker_runtime_dir / VERIFIED_HEAD_FILE).read_bytes(), VerifiedHeadMarker
         )
-    except (OSError, MalformedMessageError):
+    except OSError, MalformedMessageError:
         return None
     if (marker.boot, marker.inode) != (boot_id(), _get_ledger_file_inode(paths)):
         return None

@@ -54,7 +54,7 @@ _DISCONNECTED = zmq.Event.DISCONNECTED
 @contextlib.contextmanager
 def open_remote_worker_listener(
     processes: ProcessRegistry,
-) -> Iterator["RemoteWorkerListener | None"]:
+) -> Iterator[RemoteWorkerListener | None]:
     """Yield the listener for `[listen] workers`, or None if it is not configured."""
     if not processes.settings.listen.workers:
         yield None

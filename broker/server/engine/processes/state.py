@@ -8,7 +8,7 @@ from collections import Counter, OrderedDict
 from collections.abc import Callable, Hashable, Iterator, Mapping
 from functools import partial
 from itertools import chain
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 
@@ -40,7 +40,6 @@ POLL_DELAY_MS_MAX = 60_000
 """Longest poll delay. Due dates use wall-clock time, which jumps after a suspend."""
 
 Candidate = tuple[Hashable, WorkItem]
-R = TypeVar("R")
 
 
 def _default_has_local_work_callback(_state: object, _caller: Caller) -> bool:
@@ -56,7 +55,7 @@ def _ignore_lease_event(_state: object, _batch: Batch, _caller: Caller, _grant: 
     """Default callback for a granted or released work lease: do nothing."""
 
 
-class LeasableWorkCallbacks(NamedTuple, Generic[R]):
+class LeasableWorkCallbacks[R](NamedTuple):
     """The callbacks through which a broker subsystem hands out work to one kind of worker.
 
     Attributes:
@@ -92,7 +91,7 @@ class BoundLeasableWorkCallbacks(NamedTuple):
     on_released: Callable[[Batch, Caller, WorkLease], None]
 
 
-def bind_work_callbacks_to_state(
+def bind_work_callbacks_to_state[R](
     state: R, work: LeasableWorkCallbacks[R]
 ) -> tuple[Service, BoundLeasableWorkCallbacks]:
     """Bind a subsystem's work callbacks to its state; return the worker service and callbacks."""

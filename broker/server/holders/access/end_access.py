@@ -21,7 +21,8 @@ from broker.server.holders.enrollment import invites, tokens
 from broker.server.holders.guests.handlers import handle_revoke_guest_request
 from broker.server.holders.login import blocks
 from broker.server.holders.roster.members import revoke_member
-from broker.wire.api import APIRequest, R
+from broker.wire.api import APIRequest
+from broker.wire.base import Reply
 from broker.wire.certificates.guests import RevokeGuest
 from broker.wire.hosts.enrollment import ListInvites
 from broker.wire.hosts.roster import RevokeMember
@@ -72,7 +73,7 @@ class _LocalPrimary:
     batch: Batch
     caller: Caller
 
-    def call(self, request: APIRequest[R]) -> R:
+    def call[R: Reply](self, request: APIRequest[R]) -> R:
         return cast("R", self._handle(request))
 
     def _handle(self, request: object) -> object:

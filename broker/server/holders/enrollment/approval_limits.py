@@ -6,7 +6,6 @@ reserved slots nor push other requests to the back.
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from typing import TypeVar
 
 from broker.common.errors import BusyError, ThrottledError
 from broker.server.engine.core.logic.lockout import get_source_lockout_key
@@ -19,8 +18,6 @@ RESERVED_SLOTS = 64
 """Queue slots reserved for source addresses that have no pending request yet."""
 RETRY_MS = 30_000
 HINT = "on the CA: certmesh approval list"
-
-T = TypeVar("T")
 
 
 def check_approval_queue_has_room(
@@ -57,7 +54,7 @@ def check_approval_queue_has_room(
         )
 
 
-def order_round_robin_by_source_address(
+def order_round_robin_by_source_address[T](
     rows: Iterable[T], source_of: Callable[[T], str]
 ) -> list[T]:
     """Reorder requests round-robin by source address. `rows` must be sorted oldest first."""

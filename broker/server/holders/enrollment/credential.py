@@ -38,7 +38,7 @@ class JoinCredential(msgspec.Struct, frozen=True):
     step: int = 0
     parent: ReusableInviteRow | None = None
 
-    def bind_to_key(self, ledger: Ledger, key_hash: str, now: UnixSeconds) -> "JoinCredential":
+    def bind_to_key(self, ledger: Ledger, key_hash: str, now: UnixSeconds) -> JoinCredential:
         """Return the credential with the single-use invite that a reusable one gives this key."""
         if self.parent is None:
             return self

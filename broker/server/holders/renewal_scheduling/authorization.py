@@ -194,7 +194,7 @@ def require_proof_member_created_csr(
         _verify_member_created_csr(
             renewal, member, request.proof, renewal.node.membership.mesh_id, request.csr
         )
-    except (ValueError, InvalidSignature):
+    except ValueError, InvalidSignature:
         raise errors.BadCredentialError(
             f"{member.host} did not prove that it created this CSR",
             hint="a remote worker must relay the host's proof; older releases do not send one",

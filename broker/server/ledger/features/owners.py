@@ -1,6 +1,6 @@
 """The tables of who owns a credential, and of the times that a person's access was ended."""
 
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from broker.server.ledger import sql_common
 from broker.server.ledger.backend import Connection
@@ -21,8 +21,6 @@ _AUTHORED_CERTIFICATES = """SELECT j.sequence, j.actor, j.payload FROM guest_cer
 _TOKEN_SCOPES = "SELECT scopes FROM tokens WHERE name = ? AND sequence < ?"
 _GRANT_SCOPES = "SELECT scopes FROM dashboard_grants WHERE label = ? AND sequence < ?"
 
-F = TypeVar("F", OwnerSet, GuestCertificateIssued)
-
 
 class OwnerRow(NamedTuple):
     """A credential's owner. `is_unconfirmed` is as in `OwnerSet`."""
@@ -31,7 +29,7 @@ class OwnerRow(NamedTuple):
     is_unconfirmed: bool
 
 
-class AuthoredRecord(NamedTuple, Generic[F]):
+class AuthoredRecord[F: (OwnerSet, GuestCertificateIssued)](NamedTuple):
     """A journal record, its row in this journal, and who caused it, even before a merge."""
 
     fact: F
@@ -95,7 +93,9 @@ class OwnerQueries(MergeQueries):
         return [self._read_history_record(sequence) for (sequence,) in rows]
 
 
-def _decode_authored(kind: type[F], sequence: int, actor: str, payload: bytes) -> AuthoredRecord[F]:
+def _decode_authored[F: (OwnerSet, GuestCertificateIssued)](
+    kind: type[F], sequence: int, actor: str, payload: bytes
+) -> AuthoredRecord[F]:
     fact = sql_common.decode_and_unwrap_record(payload)
     assert isinstance(fact, kind)
     return AuthoredRecord(fact, sequence, sql_common.get_original_actor(actor, payload))

@@ -30,7 +30,7 @@ class OfflineCopy:
         self._path = path
         try:
             self._contents = msgspec.msgpack.decode(path.read_bytes(), type=_Contents)
-        except (OSError, msgspec.MsgspecError, UnicodeDecodeError):
+        except OSError, msgspec.MsgspecError, UnicodeDecodeError:
             self._contents = _Contents()
 
     @property

@@ -5,8 +5,7 @@ Writes join the open transaction if there is one, and otherwise commit on their 
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-
-from typing_extensions import override
+from typing import override
 
 from broker.server.ledger.local import offline_copy
 from broker.server.ledger.local.incarnation import INCARNATION_KEY, TERM_KEY

@@ -7,14 +7,13 @@ The next transaction then detects whether the interrupted one committed.
 
 import ipaddress
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, override
 
 import psycopg
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from psycopg.pq import TransactionStatus
 from psycopg.types.numeric import Int8BinaryDumper
 from psycopg.types.string import StrBinaryDumper
-from typing_extensions import override
 
 from broker.common.runtime import bundle
 from broker.server.ledger.backend import LOCAL, Cursor, Parameters
@@ -108,9 +107,9 @@ class PostgresSession:
         info = self._raw.info
         return f"PostgreSQL {info.dbname!r} at {info.host or 'its default socket'}:{info.port}"
 
-    def shares_server_process_with(self, other: "PostgresSession") -> bool:
+    def shares_server_process_with(self, other: PostgresSession) -> bool:
         """Return whether both sessions use one server process, as in transaction pooling."""
-        return self._backend_pid == other._backend_pid  # noqa: SLF001 (same class)
+        return self._backend_pid == other._backend_pid
 
     @property
     def encoding(self) -> str:

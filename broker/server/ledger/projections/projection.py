@@ -288,7 +288,7 @@ def find_inconsistent_derived_tables(connection: Connection) -> tuple[str, ...]:
         fresh.close()
     try:
         live = dump_derived_tables(connection)
-    except (connection.DatabaseError, UnicodeDecodeError):
+    except connection.DatabaseError, UnicodeDecodeError:
         return tuple(rebuilt)  # corrupt text cannot be read, so report every table
     return tuple(table for table in live if not _rows_equal(live[table], rebuilt[table]))
 

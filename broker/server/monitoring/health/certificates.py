@@ -97,7 +97,7 @@ def _has_trusted_key(health: HealthState, member_id: str) -> bool:
         return False
     try:
         old_key.require_trusted(health.renewal, row, certificate)
-    except (NotAMemberError, RevokedError):
+    except NotAMemberError, RevokedError:
         return False
     return True
 

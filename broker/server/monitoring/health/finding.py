@@ -47,7 +47,7 @@ class Finding(HealthProblem, frozen=True):
 
     notices: tuple[Notice, ...] = ()
     is_delegated: bool = False
-    effects: tuple["Finding", ...] = ()
+    effects: tuple[Finding, ...] = ()
     awaits: str = ""
     needs_ca: bool = False
 

@@ -83,7 +83,7 @@ def read_record(record: SettingsShared, keys: Iterable[bytes], mesh_id: str) -> 
     plaintext = seal_format.decrypt_blob(key, mesh_id, f"{PURPOSE} {record.feature}", box)
     try:
         return msgspec.msgpack.decode(plaintext or b"", type=Content)
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except msgspec.MsgspecError, UnicodeDecodeError:
         return None
 
 
@@ -92,7 +92,7 @@ def load(paths: Paths) -> LocalCopy:
     try:
         raw = read_private_file(paths.shared_secrets, COPY_BYTES_MAX)
         return msgspec.msgpack.decode(raw, type=LocalCopy)
-    except (OSError, MeshError, msgspec.MsgspecError, UnicodeDecodeError):
+    except OSError, MeshError, msgspec.MsgspecError, UnicodeDecodeError:
         return LocalCopy()
 
 

@@ -9,9 +9,9 @@ seen. The database checks the lease again in every write transaction.
 """
 
 from collections.abc import Iterable
+from typing import override
 
 import msgspec
-from typing_extensions import override
 
 from broker.common.units import Millis
 from broker.server.rules.failover_election import election, phases

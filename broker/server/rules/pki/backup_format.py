@@ -150,7 +150,7 @@ def decrypt_backup_content_key(header: BackupHeader, secret: bytes) -> bytes:
             derive_recovery_private_key(secret),
             info=make_backup_key_hpke_context(header).hpke_info,
         )
-    except (InvalidTag, ValueError):
+    except InvalidTag, ValueError:
         raise BackupRejectedError(
             "the header of this backup has been modified", hint="use a different backup"
         ) from None
@@ -262,7 +262,7 @@ def verify_header(signed: SignedHeader, pin: str = "") -> BackupHeader:
         key.verify(
             signed.signature, build_header_bytes_to_sign(signed.header), ec.ECDSA(hashes.SHA256())
         )
-    except (ValueError, InvalidSignature):
+    except ValueError, InvalidSignature:
         raise BackupRejectedError(
             "the backup's signature is invalid: the file has been modified",
             hint="use a different backup",

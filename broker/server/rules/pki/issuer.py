@@ -70,7 +70,7 @@ class Issuer:
         self._common_extensions = _build_common_leaf_extensions(issuing)
 
     @classmethod
-    def open(cls, *, root: bytes, issuing: bytes, issuing_key: bytes) -> "Issuer":
+    def open(cls, *, root: bytes, issuing: bytes, issuing_key: bytes) -> Issuer:
         """Load an issuer from its two certificates and its PKCS #8 key, all DER.
 
         Raises:
@@ -172,7 +172,7 @@ class Issuer:
             raise InternalError("the signed CRL failed verification and was discarded")
         return crl
 
-    def sign_ocsp_response(self, builder: "ocsp.OCSPResponseBuilder") -> "ocsp.OCSPResponse":
+    def sign_ocsp_response(self, builder: ocsp.OCSPResponseBuilder) -> ocsp.OCSPResponse:
         """Sign an OCSP response and verify the result. Raises like `sign_crl`."""
         response = builder.sign(self._key, _SHA256)
         try:

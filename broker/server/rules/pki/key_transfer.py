@@ -151,7 +151,7 @@ def decrypt_key_material(
     """
     try:
         raw = make_hpke_suite().decrypt(sealed, key.private, info=binding.encode_hpke_info())
-    except (InvalidTag, ValueError):
+    except InvalidTag, ValueError:
         raise KeyRejectedError(
             "cannot decrypt the key package: this host's certificate was renewed during the "
             "transfer, or the package is for another request or was modified in transit",

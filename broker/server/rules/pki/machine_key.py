@@ -38,7 +38,7 @@ def is_valid_machine_key_signature(
     try:
         key = Ed25519PublicKey.from_public_bytes(bytes.fromhex(public))
         key.verify(proof, _build_bytes_to_sign(mesh_id, purpose, parts))
-    except (ValueError, InvalidSignature):
+    except ValueError, InvalidSignature:
         return False
     return True
 

@@ -114,7 +114,7 @@ def decrypt_with_recovery_kit(secret: bytes, sealed: bytes, purpose: bytes) -> b
         return make_hpke_suite().decrypt(
             sealed, derive_recovery_private_key(secret), info=SEAL_LABEL + purpose
         )
-    except (InvalidTag, ValueError):
+    except InvalidTag, ValueError:
         return None
 
 

@@ -14,10 +14,9 @@ slots. The caller supplies all randomness.
 """
 
 from itertools import product
-from typing import Annotated
+from typing import Annotated, override
 
 from msgspec import Meta
-from typing_extensions import override
 
 from broker.common.errors import BadPassphraseError, LedgerDamagedError, NotFoundError
 from broker.server.rules.pki.authority import CreatedAuthority

@@ -133,7 +133,7 @@ class SealedKeys(Body, frozen=True):
     def has_kit_root_key(self) -> bool:
         return any(not copy.is_passphrase_protected for copy in self.root_key_copies)
 
-    def with_root_key_copies(self, copies: tuple[EncryptedRootKey, ...]) -> "SealedKeys":
+    def with_root_key_copies(self, copies: tuple[EncryptedRootKey, ...]) -> SealedKeys:
         first = copies[0] if copies else None
         return msgspec.structs.replace(self, root=first, more_roots=copies[1:])
 
@@ -266,7 +266,7 @@ def derive_passphrase_key(entry: KeySlot | EncryptedRootKey, passphrase: bytes) 
     cost = KDFCost(entry.memory_kib, entry.passes, entry.lanes)
     try:
         return derive_argon2id_key(entry.salt, cost, passphrase)
-    except (ValueError, MemoryError):
+    except ValueError, MemoryError:
         raise LedgerDamagedError(
             "the sealed keys have invalid key derivation parameters",
             hint="restore keys.sealed from a backup",

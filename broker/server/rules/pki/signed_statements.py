@@ -11,7 +11,6 @@ a flood of forgeries cannot evict the genuine ones.
 import contextlib
 import functools
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes
@@ -32,15 +31,6 @@ CACHE_SIZE = 256
 """Cache size per kind of statement. The same heartbeat arrives through many members."""
 
 _ECDSA = ec.ECDSA(hashes.SHA256())
-
-S = TypeVar(
-    "S",
-    wire.PrimaryHeartbeat,
-    wire.JournalHeadStatement,
-    wire.MemberNameStatement,
-    wire.RenewalAuthorization,
-)
-T = TypeVar("T")
 
 
 def sign_leader_heartbeat(
@@ -126,7 +116,7 @@ class StatementVerifier:
         return _verify_with_any_key(self._mandates, signed.body, signed.signature)
 
 
-def _verify_with_any_key(
+def _verify_with_any_key[T](
     verifiers: Sequence[Callable[[bytes, bytes], T]], body: bytes, signature: bytes
 ) -> T:
     """Return the result of the first verifier that accepts; else raise the last one's error."""
@@ -137,7 +127,14 @@ def _verify_with_any_key(
     return last(body, signature)
 
 
-def _make_verifier(
+def _make_verifier[
+    S: (
+        wire.PrimaryHeartbeat,
+        wire.JournalHeadStatement,
+        wire.MemberNameStatement,
+        wire.RenewalAuthorization,
+    )
+](
     key: ec.EllipticCurvePublicKey, mesh_id: str, label: str, statement_type: type[S]
 ) -> Callable[[bytes, bytes], S]:
     context = _make_domain_separation_prefix(label)

@@ -328,7 +328,7 @@ def _try_decrypt_root_key(sealed: SealedKeys, passphrase: bytes) -> bytes | None
     """Return the root key, or None if it is absent or this passphrase does not unlock it."""
     try:
         return decrypt_root_key(sealed, passphrase)
-    except (BadPassphraseError, NotFoundError):
+    except BadPassphraseError, NotFoundError:
         return None
 
 

@@ -93,7 +93,7 @@ class Backoff(msgspec.Struct, frozen=True):
 
     def compute_next_backoff_after_failure(
         self, now_ms: Millis, *, min_ms: int, max_ms: int, left_s: int = 0
-    ) -> "Backoff":
+    ) -> Backoff:
         """Return the state after another failure, doubling the delay from `min_ms` to `max_ms`.
 
         If `left_s`, the certificate's remaining validity, is positive, the delay is capped at a
@@ -304,7 +304,7 @@ class RenewalRateLimiter:
         """
         try:
             saved = msgspec.msgpack.decode(raw, type=SavedRateLimits)
-        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+        except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
             return
         # Both times are truncated to seconds, so the real interval may be one second shorter.
         downtime_ms = max(0, now - saved.at - 1) * 1000

@@ -20,7 +20,7 @@ sys.exit(run_process(main))
 """
 
 
-def _run_with_main_body(body: str, *arguments: str) -> "subprocess.CompletedProcess[str]":
+def _run_with_main_body(body: str, *arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         [sys.executable, "-c", PROCESS.format(body=body), *arguments],
         capture_output=True,

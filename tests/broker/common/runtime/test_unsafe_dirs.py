@@ -30,7 +30,7 @@ def world_writable_dir() -> Iterator[Path]:
     shutil.rmtree(path)
 
 
-def run_as_nobody(code: str) -> "subprocess.CompletedProcess[str]":
+def run_as_nobody(code: str) -> subprocess.CompletedProcess[str]:
     """Run Python code as the user `nobody`, switching after the interpreter has started."""
     program = (
         "import os; from pathlib import Path\n"

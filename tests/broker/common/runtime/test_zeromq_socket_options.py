@@ -11,21 +11,19 @@ from tests.support.polling import assert_stays_true, eventually
 
 
 @pytest.fixture
-def context() -> Iterator["zmq.Context[zmq.Socket[bytes]]"]:
+def context() -> Iterator[zmq.Context[zmq.Socket[bytes]]]:
     """A ZeroMQ context. Leaking one of its sockets hangs the test."""
     with zmq.Context() as zmq_context:
         yield zmq_context
 
 
 def _connect_dealer_socket(
-    context: "zmq.Context[zmq.Socket[bytes]]", paths: Paths, name: bytes
-) -> "zmq.Socket[bytes]":
+    context: zmq.Context[zmq.Socket[bytes]], paths: Paths, name: bytes
+) -> zmq.Socket[bytes]:
     return sockets.connect_dealer(context, paths.requests_socket, name)
 
 
-def test_sockets_have_bounded_linger(
-    context: "zmq.Context[zmq.Socket[bytes]]", paths: Paths
-) -> None:
+def test_sockets_have_bounded_linger(context: zmq.Context[zmq.Socket[bytes]], paths: Paths) -> None:
     """The default linger would block process exit forever when the broker is down."""
     opened = [
         _connect_dealer_socket(context, paths, b"a"),
@@ -46,7 +44,7 @@ def test_broker_drops_a_silent_client_within_seconds(context, paths: Paths) -> N
 
 
 def test_dealer_queues_nothing_while_broker_is_down(
-    context: "zmq.Context[zmq.Socket[bytes]]", paths: Paths
+    context: zmq.Context[zmq.Socket[bytes]], paths: Paths
 ) -> None:
     """The next broker must not execute a request that its caller has abandoned."""
     with _connect_dealer_socket(context, paths, b"a") as dealer:
@@ -60,7 +58,7 @@ def test_dealer_queues_nothing_while_broker_is_down(
 
 
 def test_second_socket_cannot_take_over_identity_in_use(
-    context: "zmq.Context[zmq.Socket[bytes]]", paths: Paths
+    context: zmq.Context[zmq.Socket[bytes]], paths: Paths
 ) -> None:
     """Authorization is tied to the identity that sent READY."""
     with (
@@ -81,7 +79,7 @@ def test_second_socket_cannot_take_over_identity_in_use(
 
 
 def test_oversized_frame_never_reaches_broker(
-    context: "zmq.Context[zmq.Socket[bytes]]", paths: Paths
+    context: zmq.Context[zmq.Socket[bytes]], paths: Paths
 ) -> None:
     """An oversized frame closes only its own connection and is never buffered."""
     with (
@@ -99,7 +97,7 @@ def test_oversized_frame_never_reaches_broker(
 
 
 def test_reply_to_unknown_identity_raises_ehostunreach(
-    context: "zmq.Context[zmq.Socket[bytes]]", paths: Paths
+    context: zmq.Context[zmq.Socket[bytes]], paths: Paths
 ) -> None:
     with (
         sockets.bind_request_router(context, paths.requests_socket) as router,

@@ -1,7 +1,6 @@
 """A CRL that is too large for one message is transferred in chunks."""
 
 import asyncio
-from typing import TypeVar
 
 import pytest
 
@@ -26,7 +25,6 @@ from workers.shared.certificates.pem import encode_crl_pem
 from workers.shared.httpserver.trust_cache import CACertificateAndCRLCache
 
 SERIALS = 60_000
-R = TypeVar("R", bound=Reply)
 
 
 @pytest.fixture
@@ -83,7 +81,7 @@ def test_trust_reader_fetches_chunks_of_unchanged_crl_only_once(
     class RecordingBrokerClient:
         """A fake broker client that records the type of each request."""
 
-        async def ask(self, request: Request, kind: type[R]) -> R:
+        async def ask[R: Reply](self, request: Request, kind: type[R]) -> R:
             asked.append(type(request))
             return large_crl_mesh["atlas"].ask(Service.GATEWAY, request, kind)
 

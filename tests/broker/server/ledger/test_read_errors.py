@@ -2,10 +2,9 @@
 
 import sqlite3
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
 import pytest
-from typing_extensions import override
 
 from broker.common.errors import StorageError
 from broker.server.ledger.ledger import Ledger

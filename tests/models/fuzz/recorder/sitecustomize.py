@@ -21,7 +21,7 @@ def record_traffic(kind: str, data: Any) -> None:
         descriptor = os.open(f"{RECORD_DIR}/{kind}-{os.getpid()}", flags, 0o600)
         os.write(descriptor, bytes(data))
         os.close(descriptor)
-    except (OSError, TypeError, ValueError):
+    except OSError, TypeError, ValueError:
         return
 
 

@@ -89,7 +89,7 @@ class KeyAndCSR:
     digest: str
 
     @classmethod
-    def generate(cls, host: str) -> "KeyAndCSR":
+    def generate(cls, host: str) -> KeyAndCSR:
         """Generate a key and a CSR for `host`."""
         pem, csr = make_key_and_csr(host)
         return cls(pem, csr, parse_csr(csr).key_hash)

@@ -129,7 +129,7 @@ def classify_response(status: int, media: str, raw: bytes) -> tuple[Outcome, str
     try:
         problem = msgspec.json.decode(raw, type=ProblemDocument)
         code = ErrorCode(problem.code)
-    except (msgspec.MsgspecError, ValueError):
+    except msgspec.MsgspecError, ValueError:
         return (
             "wrong",
             "",

@@ -15,7 +15,6 @@ import ssl
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -40,8 +39,6 @@ SETTINGS = (
 )
 START_S = 120.0
 
-T = TypeVar("T", bound=msgspec.Struct)
-
 
 def _get_empty_environment(_name: str) -> Mapping[str, str]:
     return {}
@@ -59,7 +56,7 @@ class ProxiedNode(RealNode):
         file = self.home / "certmesh.toml"
         return resolve_node_paths(file, load_settings(file))
 
-    def fetch_from_admin_api(self, path: str, kind: type[T]) -> T | None:
+    def fetch_from_admin_api[T: msgspec.Struct](self, path: str, kind: type[T]) -> T | None:
         """GET `path` from the node's admin API; return None if the request fails."""
         reply = send_request(self.console(), HTTPRequest("GET", path))
         return msgspec.json.decode(reply.text, type=kind) if reply.outcome == "done" else None
@@ -102,7 +99,7 @@ class SupervisedMesh:
         port: int,
         *more: str,
         inside: Callable[[str], Mapping[str, str]] = _get_empty_environment,
-    ) -> "SupervisedMesh":
+    ) -> SupervisedMesh:
         """Create and start a mesh of `size` nodes, and wait until it is healthy.
 
         Args:

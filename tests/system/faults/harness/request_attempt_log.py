@@ -3,8 +3,7 @@
 import threading
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-
-from typing_extensions import override
+from typing import override
 
 from tests.system.faults.harness.http_probe import Outcome
 

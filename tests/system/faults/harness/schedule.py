@@ -7,8 +7,7 @@ broker). A failed seed may pass on a rerun, so failure reports include all avail
 from collections.abc import Sequence
 from dataclasses import dataclass
 from random import Random
-
-from typing_extensions import override
+from typing import override
 
 SEEDS_PER_MESH = 20
 """Number of consecutive seeds that share a mesh."""

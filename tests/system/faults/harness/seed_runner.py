@@ -70,7 +70,7 @@ class SeedRunner:
     def run_fault_plan(
         self,
         plan: FaultPlan,
-        provider: "MeshProvider",
+        provider: MeshProvider,
         injectors: Mapping[str, FaultInjector],
         print_output: Printer,
     ) -> SeedResult:

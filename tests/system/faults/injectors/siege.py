@@ -279,7 +279,7 @@ async def repeat_attack(
     while True:
         try:
             answer = await attack(target, source)
-        except (OSError, EOFError, TimeoutError):  # ssl.SSLError is an OSError
+        except OSError, EOFError, TimeoutError:  # ssl.SSLError is an OSError
             status = "refused"
         else:
             status = answer.split(b" ", 2)[1].decode() if answer[:5] == b"HTTP/" else "ended"

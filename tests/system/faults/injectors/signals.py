@@ -248,7 +248,7 @@ def _stop_node_gracefully(node: RealNode, _rng: Random) -> ActiveFault:
 def _read_supervisord_pid(node: RealNode) -> int:
     try:
         return node.read_supervisord_pid()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0
 
 

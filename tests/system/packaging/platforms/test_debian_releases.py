@@ -8,6 +8,7 @@ import sys
 import pytest
 
 from contrib.packages.targets import CHECKOUT
+from tests.support.environment import ORIGINAL
 from tests.support.packaging.debian_package import (
     build_package,
     install_certmesh,
@@ -48,7 +49,7 @@ def host(request, tmp_path_factory):
 def test_site_and_login_work_with_the_bundled_python(host):
     hosts.check_site_and_login(host)
     versions = run_json(host, "certmesh", "version")
-    assert versions["python"].startswith("3.13.")
+    assert versions["python"].startswith("3.15.")
     assert versions["bundled"].startswith("revision 1")
     assert "memory sharing is active" in host.run("certmesh", "doctor", "-v").stdout
     assert host.check_output("dpkg", "--verify", "certmesh") == ""
@@ -99,7 +100,11 @@ def test_package_replaces_a_running_release_and_survives_a_release_upgrade(tmp_p
     (source := tmp_path / "source").mkdir()
     archive = subprocess.check_output(("git", "archive", RELEASE_ON_SYSTEM_PYTHON), cwd=CHECKOUT)
     subprocess.run(("tar", "-x"), input=archive, cwd=source, check=True)
-    subprocess.run((sys.executable, "-c", BUILD_RELEASE), cwd=source, check=True)
+    # That release packs its virtual environment, for the distribution's Python.
+    subprocess.run(
+        ("make", "venv", "PYTHON=/usr/bin/python3"), cwd=source, env=ORIGINAL, check=True
+    )
+    subprocess.run((".venv/bin/python", "-c", BUILD_RELEASE), cwd=source, check=True)
     with hosts.boot(tmp_path, "bookworm") as host:
         install_certmesh(host, next(source.glob("*.deb")).read_bytes())
         hosts.start_primary(host)

@@ -64,7 +64,7 @@ def _list_candidates(
 
 
 def _may_share(
-    ctx: CLIContext, config: ServiceDescription, name: str, answer: "Answer", own: Collection[str]
+    ctx: CLIContext, config: ServiceDescription, name: str, answer: Answer, own: Collection[str]
 ) -> bool:
     """Return whether the name's holder is a service of this mesh, and not Avahi or a stranger."""
     strangers = local_names.list_strangers(answer)

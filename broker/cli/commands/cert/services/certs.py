@@ -96,7 +96,7 @@ class ServiceFiles(msgspec.Struct, frozen=True):
         """Return the live certificate. Another program's has only the names of this service."""
         try:
             leaf = read_leaf_summary(self.path / "live" / "cert.pem")
-        except (MalformedMessageError, FileNotFoundError):
+        except MalformedMessageError, FileNotFoundError:
             return None
         config = self.read_config()
         return replace(leaf, names=config.source.names) if config and config.source else leaf

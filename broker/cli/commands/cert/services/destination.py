@@ -397,7 +397,7 @@ def _directory_has_copies(place: Path, source: Source | None) -> bool:
     try:
         pem = read_file_in_untrusted_directory(place, "fullchain.pem")
         return not set(summarize_file(pem, "fullchain.pem").names).isdisjoint(source.names)
-    except (OSError, FileRejectedError):
+    except OSError, FileRejectedError:
         return False
 
 

@@ -38,7 +38,7 @@ def default_to_label(
         if service_grants.exists(ctx.create_api_client(), label):
             return change
         is_permitted = filter_names_permitted_by_chain(chain, [label])
-    except (MeshError, OSError):
+    except MeshError, OSError:
         note = (
             f"cannot tell now whether {label} has a grant; to ask for that name, add --name {label}"
         )

@@ -72,7 +72,7 @@ class ConflictResolution(msgspec.Struct, frozen=True):
         return self.lost.member_id
 
     @property
-    def with_winner_and_loser_swapped(self) -> "ConflictResolution":
+    def with_winner_and_loser_swapped(self) -> ConflictResolution:
         """Return a copy of this conflict resolution with the winner and loser swapped.
 
         If that opposite resolution was already recorded, it remains in effect.
@@ -240,7 +240,7 @@ class UnreplicatedEntry(msgspec.Struct, frozen=True):
     payload: bytes
 
     @classmethod
-    def from_submitted_entry(cls, line: UnreplicatedJournalEntry) -> "UnreplicatedEntry":
+    def from_submitted_entry(cls, line: UnreplicatedJournalEntry) -> UnreplicatedEntry:
         """Decode a submitted journal entry, unwrapping earlier merges to get the original.
 
         Raises:

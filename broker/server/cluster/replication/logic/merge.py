@@ -13,7 +13,6 @@ timestamp, which does not depend on clocks.
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import TypeVar
 
 import msgspec
 
@@ -137,10 +136,6 @@ Entry = (
     | PromotionEntry
     | ConflictReviewOpened
 )
-
-
-E = TypeVar("E", bound=Entry)
-M = TypeVar("M", JoinEntry, RevocationEntry)
 
 
 @dataclass(frozen=True)
@@ -359,7 +354,7 @@ class MergeEntrySet:
             by_kind.setdefault(type(entry), []).append(entry)
         return by_kind
 
-    def _entries_of_kind(self, kind: type[E]) -> list[E]:
+    def _entries_of_kind[E: Entry](self, kind: type[E]) -> list[E]:
         entries: list[E] = self._entries_by_kind.get(kind, [])  # type: ignore[assignment]  # keyed by type
         return entries
 
@@ -379,7 +374,9 @@ def was_in_journal_when_written(
     return older.term < younger.term and all(older.sequence < s.sequence for s in between)
 
 
-def _get_earliest_entry_per_member(entries: Iterable[M]) -> dict[str, M]:
+def _get_earliest_entry_per_member[M: (JoinEntry, RevocationEntry)](
+    entries: Iterable[M],
+) -> dict[str, M]:
     return {entry.member_id: entry for entry in sorted(entries, reverse=True)}
 
 

@@ -5,7 +5,6 @@ decoding failure raises `MalformedMessageError`.
 """
 
 import zlib
-from typing import TypeVar
 
 from broker.common.errors import MalformedMessageError, MeshError, OversizedMessageError
 from broker.wire.base import Body
@@ -22,8 +21,6 @@ HASH_HEX_LENGTH = 64
 
 _LEVEL = 1
 """The fastest level, because pages are compressed on the event loop."""
-
-Page = TypeVar("Page", bound=Body)
 
 
 def compress_journal_page(page: JournalPage) -> bytes:
@@ -61,7 +58,7 @@ def _encode_and_compress(page: Body) -> bytes:
     return packed
 
 
-def _decompress_and_decode(packed: bytes, kind: type[Page]) -> Page:
+def _decompress_and_decode[Page: Body](packed: bytes, kind: type[Page]) -> Page:
     plain = _decompress_with_size_limit(packed)
     try:
         return decode_untagged_struct(plain, kind)

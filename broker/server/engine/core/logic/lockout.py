@@ -256,7 +256,7 @@ class FailedAttemptLimiter:
         """
         try:
             saved = msgspec.msgpack.decode(raw, type=SavedLockouts)
-        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+        except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
             self._closed_until_ms = now_ms + self._window_ms
             self._dirty = True
             return False

@@ -63,7 +63,7 @@ class OutboxEntry(msgspec.Struct, frozen=True):
 
     def copy_with_delivery_attempt_result(
         self, delivered: Collection[str], tried: Collection[str], error: str
-    ) -> "OutboxEntry":
+    ) -> OutboxEntry:
         """Return the entry updated with the result of an attempt at the targets in `tried`."""
         pending = {
             name: (attempt[0] + 1, error[:ERROR_LENGTH_MAX] or "not delivered")
@@ -75,7 +75,7 @@ class OutboxEntry(msgspec.Struct, frozen=True):
         state = "waiting" if pending else "sent"
         return replace(self, attempts=self.attempts + 1, tries=pending, state=state)
 
-    def copy_without_targets(self, removed: Collection[str]) -> "OutboxEntry":
+    def copy_without_targets(self, removed: Collection[str]) -> OutboxEntry:
         """Return the entry without the given targets, which are no longer configured."""
         pending = {name: attempt for name, attempt in self.tries.items() if name not in removed}
         return replace(self, tries=pending, state="waiting" if pending else "dropped")
@@ -128,7 +128,7 @@ class NotificationRateLimitWindow(msgspec.Struct, frozen=True):
 
     def apply_rate_limit(
         self, waiting: int, now_ms: Millis
-    ) -> tuple["NotificationRateLimitWindow", int, bool]:
+    ) -> tuple[NotificationRateLimitWindow, int, bool]:
         """Apply the rate limit to `waiting` alerts that have not been notified yet.
 
         Returns:

@@ -37,7 +37,7 @@ def backup_and_kit(home: Path) -> Iterator[tuple[Path, Path]]:
     shutil.rmtree(directory)
 
 
-def start_restore(home: Path, lost: tuple[Path, Path]) -> "subprocess.Popen[str]":
+def start_restore(home: Path, lost: tuple[Path, Path]) -> subprocess.Popen[str]:
     """Start a restore into `home`."""
     command = [sys.executable, "-m", "broker.cli", "--home", str(home), "--yes", "--no-input"]
     args = ["backup", "restore", str(lost[0]), "--kit-file", str(lost[1]), "--json"]

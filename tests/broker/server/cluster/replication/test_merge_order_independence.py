@@ -66,7 +66,7 @@ class PartitionSide:
         self.node, self.rows, self.term = node, list(rows), rows[-1][0].term if rows else 1
         self._now = NOW + ahead_s + 100 * len(rows)
 
-    def promote_to_primary(self, term: int) -> "PartitionSide":
+    def promote_to_primary(self, term: int) -> PartitionSide:
         """Promote this side's node to primary in a new term."""
         self.term = term
         self.write(facts.FailoverPromoted("f1", self.node, "silence", "beats"))

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from broker.common.runtime.metrics import MetricsRecorder
 from broker.common.runtime.paths import Paths
@@ -22,8 +22,6 @@ from tests.support.workers.tls_server_test_ca import (
 )
 from workers.acme.service import ACMEServer
 from workers.shared.httpserver.limits import HTTPServerLimits
-
-R = TypeVar("R", bound=Reply)
 
 
 class InProcessACMEServer:
@@ -48,7 +46,7 @@ class InProcessACMEServer:
 
         self._server = self.runner.run(start())
 
-    async def ask(self, request: Request, kind: type[R], **_options: Any) -> R:
+    async def ask[R: Reply](self, request: Request, kind: type[R], **_options: Any) -> R:
         """Pass the server's request to the broker."""
         return self.broker.ask(Service.ACME, request, kind)
 

@@ -137,7 +137,7 @@ class HostNameChecker:
         secret = f"secret {next(self._invites)}"
         try:
             create_invite(self.broker, host, secret=secret)
-        except (NameNotAllowedError, AlreadyEnrolledError):
+        except NameNotAllowedError, AlreadyEnrolledError:
             return None
         return self._authenticate_by_tls_handshake(
             host, *join_with_invite(self.broker, host, secret)
@@ -148,7 +148,7 @@ class HostNameChecker:
         request = RenameMember(member.peer.host, host, "ann")
         try:
             self.broker.ask(Service.CONSOLE, request, MemberView)
-        except (NameNotAllowedError, ConflictError):
+        except NameNotAllowedError, ConflictError:
             return None
         key, csr = make_key_and_csr(host)
         renewal = RenewCallerCertificate(peer=member.peer, csr=csr)

@@ -2,7 +2,6 @@
 
 import ipaddress
 import warnings
-from typing import TypeVar
 
 import pytest
 from cryptography import x509
@@ -26,10 +25,8 @@ from broker.server.rules.pki.chain import (
 )
 from tests.support.pki.factories import DAY, NOW, authority, create_test_ca, make_ca_profile
 
-E = TypeVar("E", bound=x509.ExtensionType)
 
-
-def _get_extension(der: bytes, kind: type[E]) -> x509.Extension[E]:
+def _get_extension[E: x509.ExtensionType](der: bytes, kind: type[E]) -> x509.Extension[E]:
     return x509.load_der_x509_certificate(der).extensions.get_extension_for_class(kind)
 
 

@@ -7,9 +7,7 @@ from collections.abc import Collection, Iterable, Mapping
 from contextlib import closing, suppress
 from http import HTTPStatus
 from ipaddress import IPv4Address
-from typing import NamedTuple
-
-from typing_extensions import override
+from typing import NamedTuple, override
 
 from broker.cli.commands.cert.services.sites.configuration import Route
 from broker.cli.commands.cert.services.sites.process import Proxy

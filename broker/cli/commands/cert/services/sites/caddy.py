@@ -8,9 +8,7 @@ from collections.abc import Iterator
 from contextlib import closing
 from fnmatch import fnmatchcase
 from pathlib import Path
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from broker.cli.commands.cert.services.sites import templates
 from broker.cli.commands.cert.services.sites.configuration import Configuration, Forwarder, Route

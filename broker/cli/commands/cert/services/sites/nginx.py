@@ -3,8 +3,7 @@
 import re
 from collections.abc import Container, Iterator
 from pathlib import Path
-
-from typing_extensions import override
+from typing import override
 
 from broker.cli.commands.cert.services.sites import nginx_syntax, templates
 from broker.cli.commands.cert.services.sites.configuration import Configuration, Forwarder, Route

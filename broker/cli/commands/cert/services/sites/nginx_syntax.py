@@ -38,10 +38,10 @@ class Location:
 
     file: str
     name: str
-    parent: "Location | None"
+    parent: Location | None
     directives: dict[str, list[str]] = field(default_factory=dict)
 
-    def find_owner(self, directive: str) -> "Location | None":
+    def find_owner(self, directive: str) -> Location | None:
         """Return the location whose lines of that name apply here, or None for the server's."""
         if directive in self.directives:
             return self

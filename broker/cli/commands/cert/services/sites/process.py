@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from broker.cli.commands.cert.services import container_program, server_config
 from broker.cli.commands.cert.services.sites.templates import HTTP_PORT, HTTPS_PORT
@@ -29,8 +29,6 @@ THREADS = 8
 CLONE_NEWNET = 0x40000000
 REASON_LENGTH_MAX = 400
 CONTAINERS_DIR = site_records.DIRECTORY / "containers"
-T = TypeVar("T")
-R = TypeVar("R")
 
 
 class ProxyError(ConflictError):
@@ -126,7 +124,7 @@ class Proxy:
         else:
             _run([programs.find("systemctl"), "reload", "--", self.kind])
 
-    def map_in_network(self, function: Callable[[T], R], items: Iterable[T]) -> list[R]:
+    def map_in_network[T, R](self, function: Callable[[T], R], items: Iterable[T]) -> list[R]:
         """Call a function for each item, in threads whose loopback is the proxy's."""
         pool = ThreadPoolExecutor(THREADS, initializer=self._enter_network)
         try:

@@ -99,7 +99,7 @@ def apply(
             try:
                 guard.prepare(ctx, plan, change.allowed)
                 site = _write_site(ctx, config, names or _read_names(service), admission)
-            except (MeshError, KeyboardInterrupt):
+            except MeshError, KeyboardInterrupt:
                 if is_new:
                     _take_back(ctx, service)
                 raise
