@@ -27,7 +27,8 @@ make_system() {
         missing "debootstrap could not make $suite"
     }
     python=$(sh contrib/python.sh $python_version)
-    cp -a --parents "$python" "$root"
+    mkdir -p "$root$python"
+    cp -a "$python/." "$root$python"
     ln -s "$python/bin/python3" "$root/usr/bin/python3"
     chroot "$root" useradd --create-home --uid $uid -K UID_MAX=$uid tester
     touch "$root/complete"

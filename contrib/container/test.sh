@@ -32,7 +32,8 @@ if ! podman image exists localhost/certmesh-base; then
         "$(. /etc/os-release && echo "$VERSION_CODENAME")" "$place/base" "${MIRROR:-$(debian_archive)}" >"$place/base.log"
     # The wheels are downloaded for the Python of .venv, so the base must have that version too.
     python=$(sh contrib/python.sh "$(cat .python-version)")
-    cp -a --parents "$python" "$place/base"
+    mkdir -p "$place/base$python"
+    cp -a "$python/." "$place/base$python"
     ln -s "$python/bin/python3" "$place/base/usr/local/bin/python3"
     tar -C "$place/base" --exclude='*.deb' -c . | podman import --quiet - localhost/certmesh-base
     rm -rf --one-file-system "$place/base"
