@@ -9,7 +9,7 @@ set -eu
 cd "$(dirname "$0")/.."
 . contrib/cache.sh
 suite=$1
-packages=make
+packages=make,openssl,ca-certificates
 python_version=3.15
 root=$cache/debian-$suite-$(echo $packages $python_version | digest)
 uid=64200

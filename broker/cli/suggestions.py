@@ -4,10 +4,11 @@ The rules read the completion table, so they import no command. Suggestions are 
 """
 
 import functools
-import os
 import re
 import shlex
 from collections.abc import Mapping, Sequence
+from itertools import takewhile
+from operator import eq
 from typing import NamedTuple
 
 from broker.cli.cached_completion import TABLE
@@ -271,7 +272,7 @@ def _find_similar(word: str, names: Sequence[str]) -> list[str]:
 
 def _is_typo(word: str, name: str) -> bool:
     """Return whether one letter is wrong, missing or extra, or two neighbors are swapped."""
-    same = len(os.path.commonprefix((word, name)))  # noqa: RUF071 (these are words, not paths)
+    same = sum(takewhile(bool, map(eq, word, name, strict=False)))  # the common prefix
     typed = word[same:]
     meant = name[same:]
     is_swap = typed[:2] == meant[1::-1] and typed[2:] == meant[2:]

@@ -30,6 +30,8 @@ _HEADING = re.compile(r"^[ \t]*\[.*\n?", re.MULTILINE)
 _HOOK = re.compile(r"[ \t]*\[\[|[ \t,]*\{")
 _EDGE = re.compile(r"(?<=[\n{},])|(?=[{},])")
 _VALUE_END = re.compile(r"\S(?=[ \t]*(?:[#,}\r\n]|\Z))")
+_TRAILING_COMMA = re.compile(r",\s*\}")
+"""TOML 1.1 allows it, but a host with Python 3.14 or an earlier release could not read the file."""
 COLUMNS = 96
 HEADER = """\
 # certmesh settings for this host. Each commented-out key shows its default value;
@@ -137,9 +139,10 @@ def remove_toml_key(text: str, section: str, key: str) -> str:
     key_pattern = (
         rf"[ \t,]*([\"']?{re.escape(section)}[\"']?[ \t]*\.)?[ \t]*[\"']?{re.escape(key)}\b"
     )
-    return _find_toml_text_with_expected_values(
-        _iter_texts_with_span_removed(text, re.compile(key_pattern), key), expected
-    )
+    commas = len(_TRAILING_COMMA.findall(text))
+    edits = _iter_texts_with_span_removed(text, re.compile(key_pattern), key)
+    portable = (edit for edit in edits if len(_TRAILING_COMMA.findall(edit)) <= commas)
+    return _find_toml_text_with_expected_values(portable, expected)
 
 
 def add_hook_table_to_toml(text: str, hook: Mapping[str, object]) -> str:
