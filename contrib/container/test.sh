@@ -28,7 +28,7 @@ tmp_dir = "/run/certmesh-test/engine"
 END
 
 if ! podman image exists localhost/certmesh-base; then
-    debootstrap --variant=minbase --include=nginx \
+    debootstrap --variant=minbase --include=ca-certificates,nginx \
         "$(. /etc/os-release && echo "$VERSION_CODENAME")" "$place/base" "${MIRROR:-$(debian_archive)}" >"$place/base.log"
     # The wheels are downloaded for the Python of .venv, so the base must have that version too.
     python=$(sh contrib/python.sh "$(cat .python-version)")
