@@ -34,6 +34,6 @@ def describe_commit(tree: Path) -> str:
     try:
         commit = subprocess.check_output((*git, "rev-parse", "HEAD"), text=True)
         changes = subprocess.check_output((*git, "status", "--porcelain", "--untracked-files=no"))
-    except OSError, subprocess.CalledProcessError:
+    except (OSError, subprocess.CalledProcessError):
         return ""
     return commit[:12] + ("-dirty" if changes else "")

@@ -5,13 +5,15 @@
 set -eu
 cd "$(dirname "$0")/../.."
 . contrib/cache.sh
-place=$cache/containers-$(cat .python-version)
+version=3.15
+place=$cache/containers-$version
 
 for program in podman buildah runc debootstrap; do
     command -v $program >/dev/null && [ "$(id -u)" = 0 ] ||
         { echo "This needs root, and: apt install podman buildah runc debootstrap" >&2; exit 69; }
 done
 
+python=$(sh contrib/python.sh $version)
 mkdir -p "$place"
 export CONTAINERS_STORAGE_CONF="$place/storage.conf" CONTAINERS_CONF="$place/containers.conf"
 printf '[storage]\ndriver = "overlay"\ngraphroot = "%s"\nrunroot = "/run/certmesh-test"\n' \
@@ -30,8 +32,6 @@ END
 if ! podman image exists localhost/certmesh-base; then
     debootstrap --variant=minbase --include=ca-certificates,nginx \
         "$(. /etc/os-release && echo "$VERSION_CODENAME")" "$place/base" "${MIRROR:-$(debian_archive)}" >"$place/base.log"
-    # The wheels are downloaded for the Python of .venv, so the base must have that version too.
-    python=$(sh contrib/python.sh "$(cat .python-version)")
     mkdir -p "$place/base$python"
     cp -a "$python/." "$place/base$python"
     ln -s "$python/bin/python3" "$place/base/usr/local/bin/python3"
@@ -54,10 +54,10 @@ stand_in() {
 }
 stand_in nginx:stable "STOPSIGNAL SIGQUIT"
 stand_in caddy:2 "COPY caddy /usr/bin/" "ENV XDG_CONFIG_HOME=/config XDG_DATA_HOME=/data"
-stand_in python:3.15-slim "ENV PIP_NO_INDEX=1 PIP_FIND_LINKS=/source/dist/wheels"
+stand_in python:$version-slim "ENV PIP_NO_INDEX=1 PIP_FIND_LINKS=/source/dist/wheels"
 
 sh contrib/container/requirements.sh >"$place/requirements.txt"
-.venv/bin/python -m pip download --quiet --require-hashes --no-deps -r "$place/requirements.txt" -d dist/wheels
+"$python/bin/python3" -m pip download --quiet --require-hashes --no-deps -r "$place/requirements.txt" -d dist/wheels
 buildah bud --quiet --format docker --isolation chroot --pull-never -f contrib/container/Containerfile \
     --build-arg BASE=localhost/certmesh-base \
     --build-arg PIP_OPTIONS="--no-index --find-links /source/dist/wheels" -t localhost/certmesh:local .
