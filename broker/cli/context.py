@@ -15,6 +15,7 @@ import click
 
 from broker.cli.terminal import shell
 from broker.cli.terminal.output import ColorMode, Screen
+from broker.common import path_checks
 from broker.common.display import hints
 from broker.common.errors import MeshError, NoMeshError, SettingsError, UnavailableError
 from broker.common.runtime.exit_codes import Exit
@@ -106,7 +107,7 @@ class CLIContext:
         from broker.common.settings.loading import load_settings  # noqa: PLC0415 (help needs no msgspec)
         from broker.common.settings.sections import Settings  # noqa: PLC0415 (help needs no msgspec)
 
-        if not self.settings_file.exists() and self.node_option:
+        if not path_checks.exists(self.settings_file) and self.node_option:
             return Settings()
         try:
             return load_settings(self.require_settings_file())
@@ -125,7 +126,7 @@ class CLIContext:
         from broker.wire.monitoring.problems import ProblemCode  # noqa: PLC0415 (help needs no msgspec)
 
         settings = load_valid_part_of_settings(self.settings_file)
-        if not resolve_node_paths(self.settings_file, settings).membership.exists():
+        if not path_checks.exists(resolve_node_paths(self.settings_file, settings).membership):
             raise error
         if self.settings_error is None:
             self.settings_error = error
@@ -146,7 +147,7 @@ class CLIContext:
 
     def require_settings_file(self) -> Path:
         """Return the path of the settings file, or raise `NoMeshError` if there is none."""
-        if not self.settings_file.exists():
+        if not path_checks.exists(self.settings_file):
             raise NoMeshError(
                 f"there is no certmesh node in {self.home} ({SETTINGS_FILE} is missing)",
                 hint=self._suggest_node(),
@@ -211,7 +212,11 @@ class CLIContext:
 
     def start_node_if_in_timer_mode(self) -> None:
         """If this node runs only from a systemd timer or cron, start it for the current command."""
-        if self.run_timer_member and self.settings_error is None and self.paths.timer.exists():
+        if (
+            self.run_timer_member
+            and self.settings_error is None
+            and path_checks.exists(self.paths.timer)
+        ):
             self.run_timer_member(self.paths)
 
     def format_command(self, arguments: str) -> str:
@@ -235,7 +240,7 @@ class CLIContext:
             return hints.adapt(text, found._replace(options=self._format_home_option() + node))
         with suppress(MeshError, OSError):  # the message may be about exactly that failure
             found = found._replace(options=self._format_home_option())
-            if self.home != SYSTEM_HOME and self.settings_file.exists():
+            if self.home != SYSTEM_HOME and path_checks.exists(self.settings_file):
                 found = found._replace(root_options=f"--home {quote(str(self.home))} ")
             found = found._replace(host=self._read_host_name())
         return hints.adapt(text, found)
@@ -251,7 +256,7 @@ class CLIContext:
     def _suggest_node(self) -> str:
         """Advise a user who has no node. Only root sees the system-wide one by default."""
         is_chosen = self._format_home_option() or self.home == SYSTEM_HOME
-        if not is_chosen and SYSTEM_HOME.exists():
+        if not is_chosen and path_checks.exists(SYSTEM_HOME):
             return "repeat the command with sudo, or pass the correct --home"
         create = f"{self.format_command('init NAME')} or {self.format_command('join INVITE')}"
         return f"run {create}, or pass the correct --home"
@@ -260,12 +265,12 @@ class CLIContext:
         """Build the error to raise when the local admin API is unreachable."""
         if self.settings_error is not None:
             return self.settings_error  # `up` would fail, so report the cause
-        if not self.paths.membership.exists():
+        if not path_checks.exists(self.paths.membership):
             return NoMeshError(
                 f"the node in {self.home} is not a member of any mesh",
                 hint=f"{self.format_command('init NAME')} or {self.format_command('join INVITE')}",
             )
-        if self.paths.timer.exists():
+        if path_checks.exists(self.paths.timer):
             return UnavailableError(
                 f"the node in {self.home} runs from a timer, but this command needs a full node",
                 hint=f"to leave timer mode, run: {self.format_command('up')}",

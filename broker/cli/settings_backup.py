@@ -9,6 +9,7 @@ import os
 from pathlib import Path
 
 from broker.cli.settings_storage import write_settings_file
+from broker.common import path_checks
 from broker.common.errors import SettingsError
 from broker.common.runtime.files import write_atomic_keep_group_read
 from broker.common.settings.loading import apply_environment_overrides, parse_settings
@@ -30,7 +31,7 @@ def back_up_settings(file: Path) -> None:
     with contextlib.suppress(OSError):
         content = read_settings_bytes(file)
         copy = get_settings_backup_path(file)
-        if content and not (copy.exists() and copy.read_bytes() == content):
+        if content and not (path_checks.exists(copy) and copy.read_bytes() == content):
             write_atomic_keep_group_read(copy, content)
 
 
@@ -41,7 +42,11 @@ def restore_if_empty(file: Path) -> bool:
         OSError: The copy could not be read.
         SettingsError: The file could not be written.
     """
-    if not file.exists() or file.stat().st_size or not get_settings_backup_path(file).exists():
+    if (
+        not path_checks.exists(file)
+        or file.stat().st_size
+        or not path_checks.exists(get_settings_backup_path(file))
+    ):
         return False
     write_settings_file(file, get_settings_backup_path(file).read_bytes())
     return True

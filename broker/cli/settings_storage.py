@@ -5,6 +5,7 @@ import os
 import stat
 from pathlib import Path
 
+from broker.common import path_checks
 from broker.common.errors import SettingsError
 from broker.common.runtime.files import write_atomic, write_atomic_keep_group_read
 
@@ -18,9 +19,9 @@ def write_settings_file(file: Path, content: bytes) -> None:
     Raises:
         SettingsError: The file cannot be written. It is unchanged.
     """
-    target = Path(os.path.realpath(file)) if file.is_symlink() else file
+    target = Path(os.path.realpath(file)) if path_checks.is_symlink(file) else file
     try:
-        if not target.exists():
+        if not path_checks.exists(target):
             write_atomic(file, content)
             return
         status = target.stat()

@@ -20,6 +20,7 @@ from typing import BinaryIO
 
 import msgspec
 
+from broker.common import path_checks
 from broker.common.errors import BackupRejectedError, ConflictError, StorageError
 from broker.common.runtime.files import FILE_MODE, fsync_directory
 
@@ -72,7 +73,7 @@ def switch_to_user_who_can_replace_file(path: Path) -> Iterator[None]:
     """
     with switch_to_user_who_can_create_file(path):
         with suppress(FileNotFoundError):
-            is_descriptor = path.is_symlink() and path.readlink().is_relative_to("/proc")
+            is_descriptor = path_checks.is_symlink(path) and path.readlink().is_relative_to("/proc")
             if is_descriptor or not stat.S_ISREG(path.stat().st_mode):
                 raise FileExistsError(errno.EEXIST, "it is not a regular file")
         yield
@@ -180,7 +181,9 @@ def _iter_candidate_users(path: Path, node_user: OSUser) -> Iterator[OSUser]:
     yield node_user
     absolute = path.absolute()
     parents = {*absolute.parents, *absolute.resolve().parents} if node_user.uid != ROOT else set()
-    if node_user.uid not in {parent.stat().st_uid for parent in parents if parent.exists()}:
+    if node_user.uid not in {
+        parent.stat().st_uid for parent in parents if path_checks.exists(parent)
+    }:
         yield OSUser(ROOT, ROOT, (ROOT,))
 
 

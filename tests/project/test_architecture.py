@@ -4,6 +4,7 @@ import ast
 import configparser
 import functools
 import graphlib
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import get_args
@@ -284,3 +285,15 @@ def test_tests_mirror_the_source_tree() -> None:
     mirrored = (path.parent.relative_to(ROOT / "tests") for path in TESTS)
     packages = {one for one in mirrored if one.parts[:1] in {("broker",), ("workers",)}}
     assert {one for one in packages if not (ROOT / one / "__init__.py").exists()} == set()
+
+
+def test_source_examines_paths_without_hiding_errors() -> None:
+    """`Path.exists` and its like take a path that cannot be examined for a missing one."""
+    lenient = re.compile(r"\.(exists|is_file|is_dir|is_symlink)\(\)|\bPath\.(exists|is_[dfs])")
+    found = [
+        f"{_format_path_relative_to_repo(path)}: {line.strip()}"
+        for path in SOURCES
+        for line in path.read_text(encoding="utf-8").splitlines()
+        if lenient.search(line)
+    ]
+    assert not found, "use broker.common.path_checks"

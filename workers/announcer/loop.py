@@ -6,6 +6,7 @@ import zmq
 
 from broker.client import BrokerClient, Subscription
 from broker.client.protocol import align_deadline_ms, default_heartbeat_deadline_ms
+from broker.common import path_checks
 from broker.common.clock import boottime_ms, wall_clock_s
 from broker.common.errors import MeshError
 from broker.common.host.service_files import SERVICES_DIR
@@ -121,7 +122,7 @@ class AnnouncerLoop:
             report = ReportLocalNames(tuple(one for one in self._states if one.state == "taken"))
             reply = self._client.ask(report, AnnouncePermission, timeout_ms=LAST_REPORT_TIMEOUT_MS)
             self._is_revoked = reply.is_revoked
-        self._is_revoked |= self._paths.leave_marker.exists()
+        self._is_revoked |= path_checks.exists(self._paths.leave_marker)
         self._update(boottime_ms())
         _log_changes(self._states, self._network.list_states())
         self._network.close()

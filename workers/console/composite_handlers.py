@@ -6,6 +6,7 @@ import secrets
 from collections.abc import Iterator
 from pathlib import Path
 
+from broker.common import path_checks
 from broker.common.errors import ForbiddenError, NotFoundError
 from broker.common.runtime.paths import Paths
 from broker.common.settings.hooks import (
@@ -85,7 +86,7 @@ class LocalNodeAPIHandler:
         live = self._paths.certificates / status.node.host / "live"
         files = {name: str(live / f"{name}.pem") for name in CERTIFICATE_FILES}
         return make_json_response(
-            api_rules.build_certificate_view(status, files if live.exists() else {})
+            api_rules.build_certificate_view(status, files if path_checks.exists(live) else {})
         )
 
     async def hooks(self, _request: HTTPRequest, _broker: BrokerRequester) -> HTTPResponse:

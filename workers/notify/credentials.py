@@ -2,6 +2,7 @@
 
 import ssl
 
+from broker.common import path_checks
 from broker.common.runtime.paths import Paths
 from broker.common.runtime.secret_file import read_secret_file
 from broker.common.settings.notify_targets import OPTION_KEYS, NotifyTarget
@@ -24,7 +25,7 @@ def read_secret(target: NotifyTarget, paths: Paths, bytes_min: int = 1) -> bytes
         return target.shared_files[target.secret_file].rstrip(b"\r\n")
     path = paths.home / target.secret_file
     setting = f"notify.{OPTION_KEYS[target.kind]['secret_file']}"
-    if not path.exists():
+    if not path_checks.exists(path):
         raise NotificationSendError(
             f"{setting}: {path} is missing; repeat certmesh notify add with --secret-file"
         )

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from broker.common import errors
+from broker.common import errors, path_checks
 from broker.common.certfiles.ssh import (
     SSHCertificateInfo,
     SSHPublicKey,
@@ -280,7 +280,7 @@ def _exists(drop_in: Path, setup: SSHSetup) -> bool:
 
 def _accepts_users(setup: SSHSetup) -> bool:
     """Return whether sshd may accept user certificates, also after an interrupted change."""
-    return bool(setup.allow) or openssh.USER_CAS.exists()
+    return bool(setup.allow) or path_checks.exists(openssh.USER_CAS)
 
 
 def _is_certificate_usable_during_ca_outage(

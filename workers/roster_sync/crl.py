@@ -15,6 +15,7 @@ from typing import Literal
 import msgspec
 from msgspec.structs import replace
 
+from broker.common import path_checks
 from broker.common.clock import boottime_ms, wall_clock_s
 from broker.common.errors import MeshError
 from broker.common.host.service_files import TRUST_FILES
@@ -240,7 +241,7 @@ def _write_revoked_holders(ctx: WorkerContext) -> None:
     """Call this before writing the CRL, whose change makes TLS clients verify servers again."""
     holders = ctx.ask(GetRevokedHolders(), RevokedHolders)
     file = ctx.paths.trust / HOLDERS_FILE
-    if holders != NO_HOLDERS or file.exists():
+    if holders != NO_HOLDERS or path_checks.exists(file):
         _write_if_changed(file, msgspec.json.encode(holders).decode())
 
 

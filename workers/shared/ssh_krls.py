@@ -6,6 +6,7 @@ renewal worker calls it every few seconds, which repairs a damaged file.
 
 import contextlib
 
+from broker.common import path_checks
 from broker.common.errors import ConflictError, NotFoundError, StorageError
 from broker.common.host import openssh
 from broker.common.host.openssh import SSHSetup
@@ -28,7 +29,9 @@ def update_krls(ctx: WorkerContext, setup: SSHSetup) -> SSHTrustView:
             if view.pin:
                 _require_same_mesh(ctx, setup, view)
             # A node that has just rejoined has no bundle yet, and must not empty the lists.
-            if view.pin or not (openssh.USER_KRL.exists() and openssh.HOST_KRL.exists()):
+            if view.pin or not (
+                path_checks.exists(openssh.USER_KRL) and path_checks.exists(openssh.HOST_KRL)
+            ):
                 openssh.write_krls(view.trust)
     except OSError as error:
         raise StorageError(

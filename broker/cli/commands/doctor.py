@@ -18,6 +18,7 @@ from broker.cli.doctor.runner import CHECKS, run_checks
 from broker.cli.node.supervisor import Supervisor
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal import check_output
+from broker.common import path_checks
 from broker.common.display.formatting import format_count
 from broker.common.errors import MeshError, NoMeshError
 from broker.common.runtime.exit_codes import Exit
@@ -46,7 +47,7 @@ def doctor(ctx: CLIContext, *, fix: bool, skipped: tuple[str, ...]) -> int:
 
     Exit status: 0 no problems, 3 warnings or failures, 6 no node found.
     """
-    if not ctx.home.is_dir() or not any(ctx.home.iterdir()):
+    if not path_checks.is_dir(ctx.home) or not any(ctx.home.iterdir()):
         raise NoMeshError(
             f"no certmesh node found in {ctx.home}",
             hint=f"{ctx.format_command('init NAME')}, {ctx.format_command('join INVITE')}, or "
@@ -135,7 +136,7 @@ def apply_remedy(remedy: Remedy, doctor_ctx: DoctorContext) -> None:
     match remedy:
         case RestrictPermissionsFix(path, mode):
             # The path may have been replaced by a symlink since the check; do not follow it.
-            if not path.is_symlink():
+            if not path_checks.is_symlink(path):
                 path.chmod(mode)
         case MakeDirectoryFix(path):
             ensure_private_directory(path)

@@ -22,6 +22,7 @@ from broker.cli.service.control import find_installed_systemd_unit
 from broker.cli.service.unit import SystemdUnit
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.user_files import expand_user_path
+from broker.common import path_checks
 from broker.common.clock import wall_clock_s
 from broker.common.display.formatting import format_rfc3339
 from broker.common.duration import Duration, format_age, format_duration_exact
@@ -192,7 +193,7 @@ def _differs_only_in_root_user(ctx: CLIContext, entry: Mapping[str, object]) -> 
 
 def _warn_if_hook_cannot_run(ctx: CLIContext, hook: HookSettings) -> None:
     unit = find_installed_systemd_unit(ctx.home)
-    is_timer = ctx.paths.timer.exists()
+    is_timer = path_checks.exists(ctx.paths.timer)
     if problem := hook_problems.find_problem(ctx, ctx.settings, hook, unit, is_timer=is_timer):
         ctx.screen.warn(
             ProblemCode.HOOK_CANNOT_RUN,
@@ -362,7 +363,7 @@ def test(ctx: CLIContext, *, name: str) -> int:
     """
     paths = ctx.paths
     unit = find_installed_systemd_unit(ctx.home)
-    has_shell_path = unit is None and not paths.timer.exists()
+    has_shell_path = unit is None and not path_checks.exists(paths.timer)
     process = run_python_module_in_subprocess(
         RENEWAL_MODULE,
         paths,

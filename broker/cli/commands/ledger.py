@@ -11,6 +11,7 @@ from broker.cli.node.settings_file import add_toml_key, read_settings_text, remo
 from broker.cli.options import CommandGroup, pass_session
 from broker.cli.settings_storage import write_settings_file
 from broker.cli.terminal.json_output import to_json_value
+from broker.common import path_checks
 from broker.common.errors import MeshError
 from broker.common.runtime.exit_codes import Exit
 from broker.common.settings.validation import validate_database_url
@@ -47,7 +48,7 @@ def migrate(ctx: CLIContext, *, place: str) -> int:
         validate_database_url(address)
     except ValueError as error:
         raise click.UsageError(str(error)) from None
-    if ctx.paths.membership.exists() and address == ctx.settings.broker.database:
+    if path_checks.exists(ctx.paths.membership) and address == ctx.settings.broker.database:
         if ctx.json:
             ctx.screen.print_json("ledger-migrate", to_json_value(LedgerMigrationResult(0, "", 0)))
         else:

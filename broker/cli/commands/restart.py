@@ -9,6 +9,7 @@ from broker.cli.node import reload, reload_plan
 from broker.cli.node.supervisor import SupervisedProgram, Supervisor
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.settings_backup import back_up_settings
+from broker.common import path_checks
 from broker.common.clock import boottime_ms
 from broker.common.duration import format_duration
 from broker.common.errors import ConflictError, NotFoundError
@@ -30,7 +31,7 @@ def restart(ctx: CLIContext, *, names: tuple[str, ...]) -> int:
     stopped node is started. Nothing is stopped if the settings are invalid.
     """
     started_ms = boottime_ms()
-    if ctx.paths.timer.exists():
+    if path_checks.exists(ctx.paths.timer):
         raise ConflictError(
             "this node runs from a timer, so there is nothing to restart",
             hint=f"to run it now: {ctx.format_command('sync')}",

@@ -27,6 +27,7 @@ from broker.cli.service.undoable_steps import UndoableStep, apply_steps_or_roll_
 from broker.cli.service.unit import SystemdUnit, build_systemd_unit, is_systemd_running
 from broker.cli.ssh import guard
 from broker.cli.ssh.conversion import convert_ssh
+from broker.common import path_checks
 from broker.common.duration import Duration
 from broker.common.errors import ConflictError, MeshError
 from broker.common.host import distro
@@ -86,7 +87,7 @@ def install(
         if not is_systemd_running():
             _print_crontab_line(ctx, every_s)
             _warn_about_programs_outside_system_path(ctx)
-            if not dry_run and ctx.settings_file.exists():
+            if not dry_run and path_checks.exists(ctx.settings_file):
                 _enter_timer_mode(ctx, every_s)
             return Exit.OK
     unit = preflight.check_and_build_unit(ctx, system=system, every_s=every_s)
@@ -104,7 +105,7 @@ def install(
     if dry_run:
         ctx.screen.line()
         ctx.screen.print_multiline(unit.text)
-    elif ctx.settings_file.exists():
+    elif path_checks.exists(ctx.settings_file):
         ctx.screen.line(f"next: {ctx.format_command('status')}")
     else:
         ctx.screen.line(
@@ -139,9 +140,9 @@ def uninstall(ctx: CLIContext, *, purge: bool, mesh: str, dry_run: bool) -> int:
     if purge or unit.installed is not None:
         guard.require_disabled(ctx)
     steps = build_uninstall_steps(unit) if unit.installed is not None else []
-    if unit.installed is not None and (socket := check_socket.get_file(unit)).exists():
+    if unit.installed is not None and path_checks.exists(socket := check_socket.get_file(unit)):
         steps.append(UndoableStep(f"remove {socket}", lambda: check_socket.remove(unit)))
-    if purge and ctx.home.exists():
+    if purge and path_checks.exists(ctx.home):
         home.check_no_unrelated_files(ctx.home)
         rules = list_rule_files(unit.home) if unit.system else []
         steps += [UndoableStep(f"remove {rule}", rule.unlink) for rule in rules]
@@ -171,7 +172,7 @@ def status(ctx: CLIContext) -> int:
             ctx.screen.line(f"no systemd unit is installed for the node in {ctx.home}")
             ctx.screen.print_note(f"to install one: {ctx.format_command('service install')}")
         return Exit.ATTENTION
-    name = unit.timer_file.name if unit.timer_file.exists() else unit.name
+    name = unit.timer_file.name if path_checks.exists(unit.timer_file) else unit.name
     properties = get_systemd_unit_state(unit, name)
     fields = {
         "unit": name,
@@ -194,7 +195,7 @@ def status(ctx: CLIContext) -> int:
 def _enter_timer_mode(ctx: CLIContext, every_s: int) -> None:
     """Record the mode before the first run, so that no command takes the node for a stopped one."""
     with switch_to_home_owner_temporarily(ctx.home):
-        if not ctx.settings_file.exists():
+        if not path_checks.exists(ctx.settings_file):
             paths = resolve_node_paths(ctx.settings_file, Settings())
         elif Supervisor(paths := ctx.paths).find_process() is not None:
             return  # the first run after `down` records it
@@ -203,7 +204,7 @@ def _enter_timer_mode(ctx: CLIContext, every_s: int) -> None:
 
 
 def _warn_about_programs_outside_system_path(ctx: CLIContext) -> None:
-    for hook in ctx.settings.hook if ctx.settings_file.exists() else ():
+    for hook in ctx.settings.hook if path_checks.exists(ctx.settings_file) else ():
         if problem := find_missing_program(ctx, hook, has_shell_path=False):
             ctx.screen.warn(
                 ProblemCode.HOOK_CANNOT_RUN,
@@ -226,7 +227,7 @@ def _print_crontab_line(ctx: CLIContext, every_s: int) -> None:
 
 def _confirm_purge(ctx: CLIContext, mesh: str) -> None:
     """Confirm a purge. If the node is in a mesh, the user must also enter the mesh name."""
-    if ctx.settings_file.exists() and ctx.paths.membership.exists():
+    if path_checks.exists(ctx.settings_file) and path_checks.exists(ctx.paths.membership):
         confirm_mesh_name(ctx, mesh, load_own_membership(ctx).mesh_name)
     ctx.confirm(f"Delete {ctx.home}, including all keys and data?")
 
@@ -234,11 +235,11 @@ def _confirm_purge(ctx: CLIContext, mesh: str) -> None:
 def _purge_node_directories(ctx: CLIContext) -> None:
     """Stop the node, which may be running without a unit, and delete its directories."""
     directories = [ctx.home]
-    if ctx.settings_file.exists():
+    if path_checks.exists(ctx.settings_file):
         stop_node(ctx)
         directories.insert(0, ctx.paths.data)
     for directory in directories:
-        if directory.exists():
+        if path_checks.exists(directory):
             shutil.rmtree(directory)
 
 

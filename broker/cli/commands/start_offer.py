@@ -13,6 +13,7 @@ from broker.cli.node.reload_plan import check_endpoint_can_be_bound
 from broker.cli.node.supervisor import Supervisor
 from broker.cli.service import control
 from broker.cli.terminal import prompt
+from broker.common import path_checks
 from broker.common.errors import ConflictError, MeshError
 from broker.common.runtime.exit_codes import Exit
 from broker.wire.monitoring.problems import ProblemCode
@@ -68,7 +69,7 @@ def _applies(ctx: CLIContext) -> bool:
     if not ctx.is_interactive or ctx.yes or ctx.json:
         return False
     has_unit = control.find_installed_systemd_unit(ctx.home) is not None
-    return has_unit and not ctx.paths.timer.exists()  # `up` would end timer mode
+    return has_unit and not path_checks.exists(ctx.paths.timer)  # `up` would end timer mode
 
 
 def _is_background_job() -> bool:

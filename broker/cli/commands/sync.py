@@ -15,6 +15,7 @@ from broker.cli.node.confirm_mesh_destruction import load_own_membership
 from broker.cli.node.hook_runs import describe_failure, read_runs, read_runs_of_current_hooks
 from broker.cli.node.supervisor import Supervisor
 from broker.cli.options import DURATION, CommandWithGlobalOptions, pass_session
+from broker.common import path_checks
 from broker.common.clock import wall_clock_s
 from broker.common.duration import Duration, format_duration_floor
 from broker.common.errors import ConflictError, MeshError, SettingsError
@@ -44,7 +45,7 @@ def sync(ctx: CLIContext, *, every: Duration | None) -> int:
     """
     check_node_can_run_from_timer(ctx, every)
     paths = ctx.paths
-    if not paths.membership.exists():
+    if not path_checks.exists(paths.membership):
         raise ctx.build_api_unreachable_error()
     reject_dirs_other_users_could_create(paths)
     timeout_ms = ctx.get_timeout_ms_or_default(timer.RUN_TIMEOUT_MS)
@@ -82,9 +83,9 @@ def check_node_can_run_from_timer(ctx: CLIContext, every: Duration | None) -> No
     """Reject an unusable interval, a node that holds the CA key, and `[users]`."""
     if every is not None and not 1 <= every.s <= INTERVAL_S_MAX:
         raise click.UsageError("--every must be between 1s and 1d")
-    if not ctx.settings_file.exists():
+    if not path_checks.exists(ctx.settings_file):
         return
-    if (ctx.paths.authority / "keys.sealed").exists():
+    if path_checks.exists(ctx.paths.authority / "keys.sealed"):
         raise ConflictError(
             "this host holds the CA key, so it must keep running; only a plain member can run "
             "from a timer",

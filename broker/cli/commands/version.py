@@ -11,6 +11,7 @@ import zmq
 import broker
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandWithGlobalOptions, pass_session
+from broker.common import path_checks
 from broker.common.runtime import bundle
 from broker.common.runtime.version import UNKNOWN, get_installed_version
 from broker.wire.codec import WIRE_VERSION
@@ -49,7 +50,7 @@ def read_commit(root: Path) -> str:
     """Return the commit that contrib/build_hook.py recorded, else the checkout's, or `UNKNOWN`."""
     recorded = root / "broker/common/runtime/COMMIT"
     try:
-        if recorded.exists():
+        if path_checks.exists(recorded):
             return recorded.read_text(encoding="ascii").strip()
         return _resolve_git_head(root / ".git")
     except OSError, UnicodeDecodeError:
@@ -58,15 +59,15 @@ def read_commit(root: Path) -> str:
 
 def _resolve_git_head(git: Path) -> str:
     """Resolve HEAD to a commit. Supports worktrees and packed refs."""
-    if git.is_file():
+    if path_checks.is_file(git):
         git = git.parent / git.read_text(encoding="utf-8").removeprefix("gitdir: ").strip()
     head = (git / "HEAD").read_text(encoding="ascii").strip()
     name = head.removeprefix("ref: ")
     if name == head:
         return head[:COMMIT_PREFIX_LENGTH]
     shared = git / "commondir"
-    common = git / shared.read_text(encoding="utf-8").strip() if shared.exists() else git
-    if (common / name).exists():
+    common = git / shared.read_text(encoding="utf-8").strip() if path_checks.exists(shared) else git
+    if path_checks.exists(common / name):
         return (common / name).read_text(encoding="ascii").strip()[:COMMIT_PREFIX_LENGTH]
     packed = (common / "packed-refs").read_text(encoding="utf-8").splitlines()
     return next(

@@ -12,6 +12,7 @@ from broker.cli.demo import nginx
 from broker.cli.demo.checks import StepError, fail_step_unless, poll_until
 from broker.cli.demo.node import ENROLL_PORT, MESH_PORT, METRICS_PORT, DemoNode
 from broker.cli.demo.tls import APP_PORT
+from broker.common import path_checks
 from broker.common.runtime.paths import SOCKET_PATH_BYTES_MAX
 
 MARKER_FILE = ".certmesh-demo"
@@ -90,17 +91,17 @@ def create_workdir(home: Path) -> Path:
 
 def remove_workdir(home: Path) -> bool:
     """Stop a previous demo in `home` and remove its directory; return whether one existed."""
-    if not home.is_symlink() and not home.exists():
+    if not path_checks.is_symlink(home) and not path_checks.exists(home):
         return False
-    workdir = home.resolve() if home.is_symlink() else Path(os.path.abspath(home))  # noqa: PTH100
+    workdir = home.resolve() if path_checks.is_symlink(home) else Path(os.path.abspath(home))  # noqa: PTH100
     fail_step_unless(
-        not workdir.exists() or (workdir / MARKER_FILE).exists(),
+        not path_checks.exists(workdir) or path_checks.exists(workdir / MARKER_FILE),
         f"{home} exists and is not a demo directory",
         hint=f"remove {workdir} or choose another directory: certmesh demo --home DIR",
     )
     stop_demo_processes(workdir)
     shutil.rmtree(workdir, ignore_errors=True)
-    if home.is_symlink():
+    if path_checks.is_symlink(home):
         home.unlink()
     return True
 

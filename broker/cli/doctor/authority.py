@@ -10,6 +10,7 @@ from cryptography import x509
 from broker.cli.doctor import health
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
+from broker.common import path_checks
 from broker.common.certfiles.x509_fields import PARSE_ERRORS
 from broker.common.display import thresholds
 from broker.common.duration import format_time_left
@@ -36,13 +37,13 @@ def check_ca_expiry_and_lock_state(node: DoctorContext) -> Iterator[Finding]:
     """Check the CA certificates, read from the CA directory or else this host's chain."""
     ca_dir = node.paths.authority
     live = node.live_certificate_dir
-    is_holder = (ca_dir / "issuing.pem").exists()
+    is_holder = path_checks.exists(ca_dir / "issuing.pem")
     files = [ca_dir / "issuing.pem", ca_dir / "root.pem"] if is_holder else []
     if not is_holder and live is not None:
         # Prefer trust/ca.pem, which tracks CA renewals; chain.pem is only as new as the
         # certificate.
         trust_file = node.paths.trust / "ca.pem"
-        files = [trust_file if trust_file.exists() else live / "chain.pem"]
+        files = [trust_file if path_checks.exists(trust_file) else live / "chain.pem"]
     try:
         expiries = [expiry for file in files for expiry in _read_expiry_times(file)]
     except FileNotFoundError:

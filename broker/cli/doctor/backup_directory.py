@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
 from broker.cli.service import backup_directory
+from broker.common import path_checks
 from broker.common.errors import SettingsError
 
 NAME = "disk"
@@ -15,7 +16,7 @@ def check(node: DoctorContext) -> Iterator[Finding]:
     """Yield a warning if the next backup would fail."""
     value = node.settings.backup.directory
     directory = backup_directory.resolve(node.cli.home, value)
-    if directory is None or not node.paths.authority.exists():
+    if directory is None or not path_checks.exists(node.paths.authority):
         return
     if (unit := backup_directory.find_unit(node.cli.home)) is None:
         return

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
+from broker.common import path_checks
 from broker.common.certfiles.x509_fields import PARSE_ERRORS
 from broker.common.display.formatting import format_expiry
 from broker.common.duration import format_age, format_duration
@@ -25,7 +26,7 @@ def check_outage_tolerance(node: DoctorContext) -> Iterator[Finding]:
         return
     live = node.live_certificate_dir
     crl_file = node.paths.trust / "crl.pem"
-    if live is None or not (live / "cert.pem").exists():
+    if live is None or not path_checks.exists(live / "cert.pem"):
         yield Finding(NAME, "skip", "there is no certificate yet")
         return
     try:
@@ -43,7 +44,7 @@ def check_outage_tolerance(node: DoctorContext) -> Iterator[Finding]:
         expiries,
         node.now,
         node.format_command("peers"),
-        has_crl_file=crl_file.exists(),
+        has_crl_file=path_checks.exists(crl_file),
         holder=holder,
     )
 

@@ -17,6 +17,7 @@ from broker.cli.doctor import health
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
 from broker.cli.node import certificates
+from broker.common import path_checks
 from broker.common.certfiles.x509_fields import PARSE_ERRORS
 from broker.common.display.formatting import short_serial
 from broker.common.duration import format_duration, format_time_left
@@ -47,7 +48,7 @@ def check_live_cert_key_chain_and_expiry(node: DoctorContext) -> Iterator[Findin
     membership = node.membership
     live = node.live_certificate_dir
     if membership is None or live is None:
-        is_corrupt = node.paths.membership.exists()
+        is_corrupt = path_checks.exists(node.paths.membership)
         detail = (
             f"cannot read {node.paths.membership}" if is_corrupt else "not a member of any mesh"
         )

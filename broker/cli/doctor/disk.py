@@ -9,6 +9,7 @@ import msgspec
 from broker.cli.doctor import backup_directory
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
+from broker.common import path_checks
 from broker.common.display.formatting import format_size
 from broker.common.text import abbreviate_list
 
@@ -65,7 +66,7 @@ def _measure_file_systems(directories: Iterable[Path]) -> tuple[FileSystemUsage,
     """Group the existing directories by file system and measure each file system."""
     by_device: dict[int, FileSystemUsage] = {}
     for directory in directories:
-        if not directory.is_dir():
+        if not path_checks.is_dir(directory):
             continue
         device = directory.stat().st_dev
         stats = os.statvfs(directory)

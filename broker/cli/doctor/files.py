@@ -13,6 +13,7 @@ import msgspec
 from broker.cli.doctor import finding
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.service import account, control
+from broker.common import path_checks
 from broker.common.errors import SettingsError
 from broker.common.runtime.files import is_group_shared_directory
 from broker.common.runtime.paths import Paths
@@ -53,7 +54,9 @@ def check_file_permissions(node: DoctorContext) -> Iterator[finding.Finding]:
         return
     locked_out = account.find_if_locked_out(control.find_installed_systemd_unit(paths.home))
     owner = locked_out.pw_uid if locked_out else paths.home.stat().st_uid
-    missing = [directory for directory in (paths.run, paths.log) if not directory.is_dir()]
+    missing = [
+        directory for directory in (paths.run, paths.log) if not path_checks.is_dir(directory)
+    ]
     has_separate_users = node.settings.users.uses_separate_accounts
     files = list(_scan_node_files(paths, node.settings))
     fix_command = node.format_command("doctor --fix")
@@ -152,16 +155,16 @@ def _scan_node_files(paths: Paths, settings: Settings) -> Iterator[FileOwnerAndM
     )
     for name in filter(None, secret_files):
         path = paths.home / name  # a relative name, or a shared secret's, needs no further check
-        if paths.home not in path.parents and path.is_file():
+        if paths.home not in path.parents and path_checks.is_file(path):
             yield _read_file_owner_and_mode(path, paths, is_secret=True)
 
 
 def _scan_directory(top: Path, paths: Paths, skip: set[Path]) -> Iterator[FileOwnerAndMode]:
     """Yield a directory and everything in it, except symlinks and the `skip` directories."""
-    if not top.is_dir():
+    if not path_checks.is_dir(top):
         return
     # The operator may have moved the directory to another disk and left a symlink.
-    target = top.resolve() if top.is_symlink() else top
+    target = top.resolve() if path_checks.is_symlink(top) else top
     yield _read_file_owner_and_mode(target, paths, is_secret=top in (paths.data, paths.run))
     remaining = FILES_MAX
     skip = {*skip, top / "lost+found"}
@@ -171,7 +174,7 @@ def _scan_directory(top: Path, paths: Paths, skip: set[Path]) -> Iterator[FileOw
             path = Path(parent, name)
             # A running node may delete files meanwhile.
             with contextlib.suppress(FileNotFoundError):
-                if not path.is_symlink():
+                if not path_checks.is_symlink(path):
                     yield _read_file_owner_and_mode(
                         path, paths, is_secret=_is_secret_file(path, paths)
                     )

@@ -9,6 +9,7 @@ from broker.cli.node.hook_runs import describe_failure, read_runs_of_current_hoo
 from broker.cli.service import hook_problems
 from broker.cli.service.control import find_installed_systemd_unit
 from broker.cli.service.hook_problems import HookProblem
+from broker.common import path_checks
 from broker.common.duration import format_age
 from broker.common.settings.hooks import STAGES, list_hook_executables, list_non_executable_hooks
 from broker.wire.console_api import HookRun
@@ -42,7 +43,7 @@ def _find_problems(node: DoctorContext) -> Iterator[tuple[str, HookProblem]]:
     """Yield the name of each hook that will fail at its next run, and why."""
     ctx = node.cli
     settings = node.settings
-    is_timer = node.paths.timer.exists()
+    is_timer = path_checks.exists(node.paths.timer)
     unit = find_installed_systemd_unit(ctx.home)
     for hook in settings.hook:
         if problem := (

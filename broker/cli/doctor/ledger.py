@@ -7,6 +7,7 @@ import msgspec
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
 from broker.cli.node.subprocesses import HelperProcessErrorOutput, run_python_module_in_subprocess
+from broker.common import path_checks
 from broker.common.errors import ErrorCode
 from broker.wire.cluster.audit import AuditVerificationResult
 
@@ -36,7 +37,11 @@ def check_ledger_hash_chain(node: DoctorContext) -> Iterator[Finding]:
 def _has_never_started(node: DoctorContext) -> bool:
     """Return whether this is a member that has only joined. `init` creates the ledger itself."""
     paths = node.paths
-    return not (node.settings.broker.database or paths.ledger.exists() or paths.authority.exists())
+    return not (
+        node.settings.broker.database
+        or path_checks.exists(paths.ledger)
+        or path_checks.exists(paths.authority)
+    )
 
 
 def evaluate_verifier_output(output: bytes, status: int) -> Finding:

@@ -14,6 +14,7 @@ from broker.cli.doctor.finding import Finding
 from broker.cli.node.certificates import fetch_leaf_from_probe_target, read_leaf_summary
 from broker.cli.node.readiness import accepts_tcp_connections
 from broker.cli.node.reload_plan import check_endpoint_can_be_bound
+from broker.common import path_checks
 from broker.common.errors import MeshError
 from broker.common.host import container
 from broker.common.host.addresses import detect_addresses, is_local_address
@@ -131,7 +132,7 @@ def check_ports_and_addresses(node: DoctorContext) -> Iterator[Finding]:
     should_listen = (
         bool(programs)
         and node.live_certificate_dir is not None
-        and node.live_certificate_dir.exists()
+        and path_checks.exists(node.live_certificate_dir)
     )
     yield from evaluate_ports(
         ports, should_listen=should_listen, ps_command=node.format_command("ps")

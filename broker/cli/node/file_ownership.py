@@ -30,6 +30,7 @@ from pathlib import Path
 import msgspec
 
 from broker.cli.node.supervisor import Supervisor
+from broker.common import path_checks
 from broker.common.errors import MeshError, SettingsError
 from broker.common.host.service_files import SERVICES_DIR
 from broker.common.runtime import process_handle
@@ -137,11 +138,11 @@ def _chown_data_directories(paths: Paths, settings: Settings, group: int) -> Non
         chown_tree(directory, Ownership(user.uid, group, SHARED_DIRECTORY_MODE, SHARED_FILE_MODE))
     # The broker creates a symlink here when the host is renamed.
     _ensure_owned_directory(paths.certificates, broker.uid, group, SHARED_DIRECTORY_MODE)
-    if old_hook_runs.is_file():
+    if path_checks.is_file(old_hook_runs):
         old_hook_runs.replace(paths.hook_log_file)
         _set_owner_and_mode(paths.hook_log_file, renewal.uid, group, SHARED_FILE_MODE)
     chown_tree(paths.data, Ownership(broker.uid, group), exclude=tuple(shared))
-    for file in filter(Path.exists, (paths.membership, paths.shared_settings)):
+    for file in filter(path_checks.exists, (paths.membership, paths.shared_settings)):
         _set_owner_and_mode(file, broker.uid, group, SHARED_FILE_MODE)
     if settings.backup.directory:
         _chown_backup_directory(Path(settings.backup.directory), Ownership(broker.uid, group))
@@ -272,7 +273,7 @@ def _check_user_can_run_certmesh(user: users.UnixAccount, paths: Paths) -> None:
 
 def _ensure_owned_directory(path: Path, uid: int, gid: int, mode: int) -> None:
     """Create a directory if needed and set its owner and mode. Fails if `path` is a symlink."""
-    if not path.exists():
+    if not path_checks.exists(path):
         ensure_private_directory(path)
     with _open_nofollow(path, os.O_DIRECTORY) as descriptor:
         os.fchown(descriptor, uid, gid)

@@ -17,6 +17,7 @@ import msgspec
 from broker.cli.context import CLIContext
 from broker.cli.node.subprocesses import HelperProcessErrorOutput
 from broker.cli.terminal import user_input
+from broker.common import path_checks
 from broker.common.clock import boottime_ms
 from broker.common.errors import MeshError
 from broker.common.runtime.exit_codes import Exit
@@ -62,17 +63,17 @@ def _is_mesh_membership_complete(ctx: CLIContext) -> bool:
     ctx.invalidate_settings()
     try:
         paths = ctx.paths
-        if not paths.membership.exists():
+        if not path_checks.exists(paths.membership):
             return False
     except MeshError:
-        return ctx.settings_file.exists()  # `up` reports what is wrong with it
+        return path_checks.exists(ctx.settings_file)  # `up` reports what is wrong with it
     try:
         with paths.lock.open("rb") as lock:
             fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except FileNotFoundError:
         return True
     except BlockingIOError:
-        return paths.api_socket.exists()  # a running node, which `up` reports
+        return path_checks.exists(paths.api_socket)  # a running node, which `up` reports
     return True
 
 

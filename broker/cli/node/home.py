@@ -19,6 +19,7 @@ from broker.cli.context import SETTINGS_FILE
 from broker.cli.node import settings_file
 from broker.cli.node.supervisord_conf import SUPERVISORD_CONF, write_supervisord_conf
 from broker.cli.settings_storage import write_settings_file
+from broker.common import path_checks
 from broker.common.errors import ConflictError, MeshExistsError, SettingsError
 from broker.common.runtime.files import ensure_private_directory
 from broker.common.runtime.paths import Paths, resolve_node_paths
@@ -59,7 +60,7 @@ class NodeHome(msgspec.Struct):
 
         Does nothing once a membership file exists: the node is enrolled, whatever failed later.
         """
-        if self.paths.membership.exists():
+        if path_checks.exists(self.paths.membership):
             return
         if self.original_settings is None:
             self.paths.settings.unlink(missing_ok=True)
@@ -94,9 +95,9 @@ def prepare_node_home_directory(
     check_no_unrelated_files(home)
     file = home / SETTINGS_FILE
     original_text = text = (
-        settings_file.read_settings_text(file) if file.exists() else ""
+        settings_file.read_settings_text(file) if path_checks.exists(file) else ""
     ) or HEADER
-    original_content = file.read_bytes() if file.exists() else None
+    original_content = file.read_bytes() if path_checks.exists(file) else None
     if (
         renames
         and settings_file.parse_toml(text, str(file)).get("node", {}).get("name")
@@ -113,7 +114,7 @@ def prepare_node_home_directory(
     prepared = NodeHome(
         paths=paths, settings=load_settings(file), original_settings=original_content
     )
-    had_supervisord_conf = paths.supervisord.exists()
+    had_supervisord_conf = path_checks.exists(paths.supervisord)
     if write_supervisord_conf(paths, prepared.settings) and not had_supervisord_conf:
         prepared.created_files.append(paths.supervisord)
     return prepared
@@ -128,7 +129,7 @@ def ensure_runtime_directories(paths: Paths) -> None:
         SettingsError: A directory cannot be created.
     """
     for directory in (paths.run, paths.log):
-        if directory.is_dir():
+        if path_checks.is_dir(directory):
             continue
         try:
             ensure_private_directory(directory)
@@ -142,22 +143,22 @@ def ensure_runtime_directories(paths: Paths) -> None:
 def reject_read_only_directories(paths: Paths) -> None:
     """Raise `OSError` if a directory that a running node writes to is mounted read-only."""
     for directory in (paths.run, paths.log, paths.data):
-        if directory.is_dir() and os.statvfs(directory).f_flag & os.ST_RDONLY:
+        if path_checks.is_dir(directory) and os.statvfs(directory).f_flag & os.ST_RDONLY:
             raise OSError(errno.EROFS, os.strerror(errno.EROFS), directory)
 
 
 def check_not_enrolled(home: Path) -> None:
     """Raise `MeshExistsError` if the node in `home` already belongs to a mesh."""
     file = home / SETTINGS_FILE
-    if not file.exists():
+    if not path_checks.exists(file):
         return
     paths = resolve_node_paths(file, load_settings(file))
-    if paths.membership.exists():
+    if path_checks.exists(paths.membership):
         command = f"certmesh --home {shlex.quote(str(home))}"
         reset_hint = (
             f"to destroy that mesh and start over, run {command} ca destroy, then retry; "
             f"if this host was revoked, run {command} leave instead"
-            if paths.authority.exists()
+            if path_checks.exists(paths.authority)
             else f"if that mesh no longer accepts this host, run {command} join --again INVITE"
         )
         raise MeshExistsError(
@@ -213,9 +214,9 @@ def convert_tuple_to_toml_list(value: Any) -> Any:
 
 def check_no_unrelated_files(home: Path) -> None:
     """Reject a `home` that holds unrelated files, since its permissions will be restricted."""
-    if not home.exists():
+    if not path_checks.exists(home):
         return
-    if not home.is_dir():
+    if not path_checks.is_dir(home):
         raise ConflictError(f"{home} is not a directory", hint="specify a different --home")
     names = {
         entry.name for entry in home.iterdir() if not entry.name.startswith(".")

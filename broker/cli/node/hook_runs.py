@@ -2,6 +2,7 @@
 
 import contextlib
 
+from broker.common import path_checks
 from broker.common.errors import MalformedMessageError
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
@@ -29,7 +30,7 @@ def read_runs_of_current_hooks(paths: Paths, settings: Settings) -> list[HookRun
     return [
         run
         for run in read_runs(paths)
-        if run.hook in names or (paths.home / "hooks.d" / run.hook).is_file()
+        if run.hook in names or path_checks.is_file(paths.home / "hooks.d" / run.hook)
     ]
 
 

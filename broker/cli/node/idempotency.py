@@ -12,6 +12,7 @@ from broker.cli.context import CLIContext
 from broker.cli.node.certificates import read_leaf_summary
 from broker.cli.node.home import NODE_NAME_KEY, SettingValues, convert_tuple_to_toml_list
 from broker.cli.node.settings_file import parse_toml, read_settings_text
+from broker.common import path_checks
 from broker.common.clock import wall_clock_s
 from broker.common.errors import MeshError, MeshExistsError
 from broker.wire.json_files import decode_json
@@ -24,7 +25,7 @@ def find_membership_from_earlier_init(
 ) -> Membership | None:
     """Return the membership if this node holds the CA of mesh `name` (any mesh if empty)."""
     membership = _load_membership(ctx)
-    if membership is None or not ctx.paths.authority.exists():
+    if membership is None or not path_checks.exists(ctx.paths.authority):
         return None
     if name.strip().lower() not in ("", membership.mesh_name):
         return None

@@ -6,6 +6,7 @@ from ipaddress import ip_address, ip_network
 from typing import TYPE_CHECKING
 
 from broker.cli.node import supervisord_conf
+from broker.common import path_checks
 from broker.common.deploy.service import ServiceDescription, list_configs, read_status
 from broker.common.display.name_resolution import NameResolution
 from broker.common.host import addresses, container, resolver, service_files
@@ -48,7 +49,7 @@ def explain_no_lan(settings: Settings) -> str:
 
 def find_obstacle(paths: Paths) -> str:
     """Say why this node runs no announcer, or return ""."""
-    if paths.timer.exists():
+    if path_checks.exists(paths.timer):
         return "its node runs from a timer"
     if supervisord_conf.lacks_program(paths, Service.ANNOUNCER):
         return f"{paths.supervisord} lacks the announcer"
@@ -121,7 +122,7 @@ def judge(
             yield NameResolution(name, "unresolved", "nothing answers for it", hint=hint)
         elif is_ended(paths, config):
             yield NameResolution(name, "unresolved", "the service's certificate is revoked")
-        elif paths.timer.exists():
+        elif path_checks.exists(paths.timer):
             detail = f"this host does not announce it, because {find_obstacle(paths)}"
             yield NameResolution(name, "unresolved", detail, hint=NEEDS_DNS)
         else:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from broker.cli.context import CLIContext
 from broker.cli.settings_backup import get_settings_backup_path
-from broker.common import rehearsal
+from broker.common import path_checks, rehearsal
 
 SETTINGS = """\
 # Written by `certmesh backup restore --rehearse`, and deleted by `certmesh ca destroy`.
@@ -58,7 +58,7 @@ def remove_leftovers(ctx: CLIContext) -> None:
 
 
 def _is_enrolled(ctx: CLIContext) -> bool:
-    return ctx.settings_file.exists() and ctx.paths.membership.exists()
+    return path_checks.exists(ctx.settings_file) and path_checks.exists(ctx.paths.membership)
 
 
 def _is_written_by_rehearsal(file: Path) -> bool:

@@ -22,6 +22,7 @@ from broker.cli.node.reload import (
 from broker.cli.node.supervisor import Supervisor
 from broker.cli.settings_backup import back_up_settings
 from broker.cli.settings_storage import write_settings_file
+from broker.common import path_checks
 from broker.common.errors import ConflictError, MeshError, SettingsError
 from broker.common.runtime import locks
 from broker.common.runtime.paths import resolve_node_paths
@@ -135,7 +136,7 @@ def _confirm_lockout(ctx: CLIContext, before: str, after: str) -> None:
 def print_settings_change_notes(ctx: CLIContext, change: SettingsChange) -> None:
     """Tell the user if the change is not in effect yet, or if it locked the CA."""
     if change.reload is None:
-        if change.changed and ctx.paths.timer.exists():
+        if change.changed and path_checks.exists(ctx.paths.timer):
             ctx.screen.print_note(f"this takes effect at the next {ctx.format_command('sync')}")
         elif change.changed:
             ctx.screen.print_note(
@@ -185,7 +186,7 @@ def _check_data_and_socket_paths_stay_valid(ctx: CLIContext, old: Settings, new:
             "this setting cannot change while the node is running",
             hint=f"stop it first: {ctx.format_command('down')}",
         )
-    if before.membership.exists() and not after.membership.exists():
+    if path_checks.exists(before.membership) and not path_checks.exists(after.membership):
         raise ConflictError(
             f"the node's data is in {before.data}, not in {after.data}",
             hint=f"copy the contents of {before.data} there first",

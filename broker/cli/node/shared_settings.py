@@ -16,6 +16,7 @@ from broker.cli.node import settings_change, settings_file
 from broker.cli.node.supervisor import Supervisor
 from broker.cli.settings_backup import back_up_settings
 from broker.cli.terminal.polling import poll_until_result_or_timeout
+from broker.common import path_checks
 from broker.common.errors import (
     ConflictError,
     DeadlineError,
@@ -109,7 +110,7 @@ def raise_unless_set_locally(
 def fetch_view(ctx: CLIContext, *, local: bool = False) -> SharedSettingsView | None:
     """Return the state of the shared settings, or None if a change can only be local."""
     ctx.require_settings_file()
-    if local or ctx.node_option or ctx.paths.timer.exists():
+    if local or ctx.node_option or path_checks.exists(ctx.paths.timer):
         return None
     api = ctx.create_api_client()
     # The console of a running node may be restarting.

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import msgspec
 
+from broker.common import path_checks
 from broker.common.errors import ConflictError, MalformedMessageError
 from broker.common.runtime import locks
 from broker.common.runtime.files import fsync_directory, write_atomic
@@ -173,7 +174,7 @@ def lock(*, blocking: bool = True) -> AbstractContextManager[bool]:
 def create_directory(path: Path) -> None:
     """Create what is missing of a path, for root to write and everyone to read."""
     for one in (*reversed(path.parents), path):
-        if not one.is_dir():
+        if not path_checks.is_dir(one):
             one.mkdir(DIRECTORY_MODE, exist_ok=True)
             os.chown(one, -1, 0)  # the command runs with the node's group
             one.chmod(DIRECTORY_MODE)

@@ -8,11 +8,11 @@ A file without that line belongs to the user and is never changed.
 import re
 import shlex
 import sys
-from importlib import resources
 from pathlib import Path
 
 import broker.common.runtime
 from broker.cli.node.build_id import compute_build_id
+from broker.common import path_checks
 from broker.common.errors import SettingsError
 from broker.common.runtime.files import write_atomic
 from broker.common.runtime.paths import Paths
@@ -215,8 +215,8 @@ def _set_program_user(section: str, settings: Settings) -> str:
 
 def read_supervisord_template() -> str:
     """Return the supervisord.conf template that ships with certmesh."""
-    packaged = resources.files(broker.common.runtime).joinpath(SUPERVISORD_CONF)
-    if packaged.is_file():
+    packaged = Path(broker.common.runtime.__file__).with_name(SUPERVISORD_CONF)
+    if path_checks.is_file(packaged):
         return packaged.read_text(encoding="utf-8")
     checkout = Path(broker.common.runtime.__file__).parents[3] / SUPERVISORD_CONF
     return checkout.read_text(encoding="utf-8")

@@ -20,6 +20,7 @@ import msgspec
 from broker.cli.node.home import ensure_runtime_directories, reject_read_only_directories
 from broker.cli.node.subprocesses import HelperProcessErrorOutput, read_log_tail
 from broker.cli.node.supervisor import Supervisor
+from broker.common import path_checks
 from broker.common.clock import boottime_ms
 from broker.common.errors import ConflictError, DeadlineError, InternalError
 from broker.common.runtime.files import FILE_MODE, write_atomic
@@ -84,7 +85,7 @@ def hold_timer_run_lock(paths: Paths, timeout_ms: int = RUN_TIMEOUT_MS) -> Itera
 
 def leave_timer_mode(paths: Paths) -> None:
     """End timer mode, after any run that is in progress."""
-    if paths.timer.exists():
+    if path_checks.exists(paths.timer):
         with hold_timer_run_lock(paths):
             paths.timer.unlink(missing_ok=True)
 
@@ -152,6 +153,10 @@ def sync_again_if_started(paths: Paths) -> None:
         return
     running.close()
     every_s = read_sync_timer_interval_s(paths)
-    if every_s and paths.membership.exists() and Supervisor(paths).find_process() is None:
+    if (
+        every_s
+        and path_checks.exists(paths.membership)
+        and Supervisor(paths).find_process() is None
+    ):
         parameters = SyncParameters(every_s, RUN_TIMEOUT_MS, serve=True)
         running.enter_context(run_cycle(paths, parameters))

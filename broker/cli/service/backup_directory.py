@@ -18,6 +18,7 @@ from broker.cli.node.system_tools import run_system_command
 from broker.cli.service import control, sandbox
 from broker.cli.service.install import build_set_unit_file_step
 from broker.cli.service.unit import SystemdUnit
+from broker.common import path_checks
 from broker.common.errors import ForbiddenError, SettingsError
 from broker.common.host import mounts
 from broker.common.runtime.files import DIRECTORY_MODE
@@ -101,7 +102,7 @@ def _give_to_node(given: Path, directory: Path) -> None:
         route = {given, *given.parents, *directory.parents}
         if any(os.path.lexists(path) and path.lstat().st_uid == uid for path in route):
             return  # the node could redirect root with a symbolic link
-        if not directory.exists():
+        if not path_checks.exists(directory):
             directory.mkdir(mode=DIRECTORY_MODE)
         elif not _is_unused_on_another_disk(directory):
             return
@@ -131,7 +132,9 @@ def update_drop_in(unit: SystemdUnit, directory: Path | None) -> None:
             f'[Service]\nReadWritePaths="-{str(writable).replace("%", "%%")}"\n'
         )
     with run_as_root_if_started_as_root() as is_root:
-        if is_root and text != (file.read_text(encoding="utf-8") if file.exists() else ""):
+        if is_root and text != (
+            file.read_text(encoding="utf-8") if path_checks.exists(file) else ""
+        ):
             build_set_unit_file_step(unit, file, text).do()
             with suppress(OSError):
                 unit.drop_in_dir.rmdir()

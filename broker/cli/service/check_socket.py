@@ -8,6 +8,7 @@ from pathlib import Path
 from broker.cli.node.system_tools import run_system_command
 from broker.cli.service.install import build_set_unit_file_step
 from broker.cli.service.unit import SystemdUnit
+from broker.common import path_checks
 from broker.common.settings.advertised_addresses import join_host_port, split_host_and_port
 
 FIRST_UNPRIVILEGED_PORT = 1024
@@ -21,7 +22,7 @@ def update(node: SystemdUnit, address: str) -> None:
     """Hold `address` from the node's next start, or nothing if it is empty or unsuitable."""
     file = get_file(node)
     text = _render(node, address)
-    if file.exists() and file.read_text(encoding="utf-8") != text:
+    if path_checks.exists(file) and file.read_text(encoding="utf-8") != text:
         remove(node)
     if text:
         build_set_unit_file_step(node, file, text).do()

@@ -11,6 +11,7 @@ from broker.cli.service import account
 from broker.cli.service.install import build_install_steps
 from broker.cli.service.undoable_steps import apply_steps_or_roll_back
 from broker.cli.service.unit import SystemdUnit, build_systemd_unit, is_systemd_running
+from broker.common import path_checks
 from broker.common.errors import ForbiddenError, InternalError, MeshError, SettingsError
 
 INACTIVE_STATES = frozenset({"inactive", "failed"})
@@ -53,7 +54,7 @@ def reject_accidental_user_node(ctx: CLIContext, command: str) -> None:
         ForbiddenError: The user has probably forgotten sudo.
     """
     is_chosen = ctx.home_option or ctx.config_option or os.environ.get(HOME_VARIABLE)
-    if is_chosen or ctx.home == SYSTEM_HOME or ctx.settings_file.exists():
+    if is_chosen or ctx.home == SYSTEM_HOME or path_checks.exists(ctx.settings_file):
         return
     if find_installed_systemd_unit(SYSTEM_HOME) and not find_installed_systemd_unit(ctx.home):
         raise ForbiddenError(
@@ -89,7 +90,7 @@ def start_with_systemd(ctx: CLIContext) -> bool:
                 f"{unit.name} is a system service, which only root can start",
                 hint=f"sudo {ctx.format_command('up')}",
             )
-        if unit.timer_file.exists():
+        if path_checks.exists(unit.timer_file):
             apply_steps_or_roll_back(build_install_steps(unit), ctx.screen.warn)
             ctx.screen.print_note(f"replaced {unit.timer_file.name} with {unit.name}")
         _run_systemctl(unit, "start")

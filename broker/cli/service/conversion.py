@@ -26,6 +26,7 @@ from broker.cli.service.preflight import is_world_executable
 from broker.cli.service.undoable_steps import UndoableStep
 from broker.cli.service.unit import ACCOUNT, SystemdUnit
 from broker.cli.settings_storage import write_settings_file
+from broker.common import path_checks
 from broker.common.errors import ConflictError, UnavailableError
 from broker.common.settings.hooks import STAGES, list_hook_executables
 from broker.common.settings.sections import HookSettings
@@ -71,7 +72,7 @@ def plan(
         ConflictError: Some items cannot be converted. The error lists all of them.
     """
     owner = get_directory_owner(ctx.home)
-    if not unit.system or owner is None or not ctx.settings_file.exists():
+    if not unit.system or owner is None or not path_checks.exists(ctx.settings_file):
         return []
     if owner.uid != ROOT and unit.installed is not None:
         return []
@@ -191,6 +192,6 @@ def build_grant_step(
         f"add a polkit rule for {item}: {grant.description}",
         partial(polkit.install_polkit_rule_for_hook, ctx.home, rule, grant),
         partial(file.write_bytes, file.read_bytes())
-        if file.exists()
+        if path_checks.exists(file)
         else partial(file.unlink, missing_ok=True),
     )

@@ -12,6 +12,7 @@ from broker.cli.node.privileges import ROOT, DirectoryOwner, get_directory_owner
 from broker.cli.node.system_tools import relocate_path_under_root, run_system_command
 from broker.cli.service.undoable_steps import UndoableStep
 from broker.cli.service.unit import ACCOUNT, SystemdUnit
+from broker.common import path_checks
 from broker.common.errors import ConflictError, InternalError
 from broker.common.runtime.files import DIRECTORY_MODE, write_atomic
 
@@ -31,7 +32,7 @@ def build_install_steps(
     """
     steps = _build_user_steps(unit, conversions) if unit.system else []
     if unit.every_s:
-        if unit.installed is not None and not unit.timer_file.exists():
+        if unit.installed is not None and not path_checks.exists(unit.timer_file):
             steps.append(_build_disable_step(unit, unit.name))
         return [
             *steps,
@@ -40,7 +41,7 @@ def build_install_steps(
             _build_enable_unit_step(unit, unit.timer_file.name),
         ]
     # In timer mode, the service file overrides the one from a package.
-    text = "" if unit.system and unit.distro_package_unit_path.exists() else unit.text
+    text = "" if unit.system and path_checks.exists(unit.distro_package_unit_path) else unit.text
     return [
         *steps,
         *_build_remove_timer_steps(unit),
@@ -63,7 +64,7 @@ def build_uninstall_steps(unit: SystemdUnit) -> list[UndoableStep]:
         UndoableStep(f"remove {unit.file}", unit.file.unlink),
         UndoableStep(f"run: {shlex.join(reload)}", lambda: _run_command(reload)),
     ]
-    if unit.system and link.is_symlink() and link.readlink() == unit.home:
+    if unit.system and path_checks.is_symlink(link) and link.readlink() == unit.home:
         steps.append(UndoableStep(f"remove the symlink {ETC}", link.unlink))
     return steps
 
@@ -154,7 +155,7 @@ def _build_etc_symlink_step(link: Path, target: Path) -> UndoableStep:
 
 def build_set_unit_file_step(unit: SystemdUnit, file: Path, text: str) -> UndoableStep:
     """Return the step that writes a unit file, or removes it if `text` is empty."""
-    previous = file.read_bytes() if file.exists() else b""
+    previous = file.read_bytes() if path_checks.exists(file) else b""
 
     def set_content(content: bytes) -> None:
         if content:
@@ -173,7 +174,7 @@ def build_set_unit_file_step(unit: SystemdUnit, file: Path, text: str) -> Undoab
 
 
 def _build_remove_timer_steps(unit: SystemdUnit) -> list[UndoableStep]:
-    if not unit.timer_file.exists():
+    if not path_checks.exists(unit.timer_file):
         return []
     return [
         _build_disable_step(unit, unit.timer_file.name),
@@ -192,11 +193,15 @@ def _build_disable_step(unit: SystemdUnit, name: str) -> UndoableStep:
 
 def _build_enable_unit_step(unit: SystemdUnit, name: str) -> UndoableStep:
     """Return the step that enables a unit. A service is started only if the node is configured."""
-    is_configured = (relocate_path_under_root(unit.root, unit.home) / SETTINGS_FILE).exists()
+    is_configured = path_checks.exists(
+        relocate_path_under_root(unit.root, unit.home) / SETTINGS_FILE
+    )
     now = ["--now"] if is_configured or unit.every_s else []
     enable = unit.build_systemctl_command("enable", *now, name)
     disable = unit.build_systemctl_command("disable", "--now", name)
-    was_enabled = unit.installed is not None and unit.timer_file.exists() == bool(unit.every_s)
+    was_enabled = unit.installed is not None and path_checks.exists(unit.timer_file) == bool(
+        unit.every_s
+    )
     return UndoableStep(
         f"run: {shlex.join(enable)}",
         lambda: _run_command(enable),

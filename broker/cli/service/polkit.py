@@ -25,7 +25,7 @@ from broker.cli.node.system_tools import (
     run_system_command,
 )
 from broker.cli.service.unit import ROOT_VARIABLE, is_systemd_running
-from broker.common import errors
+from broker.common import errors, path_checks
 from broker.common.host import distro
 from broker.common.runtime.files import write_atomic
 from broker.common.settings.sections import Settings
@@ -182,9 +182,9 @@ def install_polkit_rule_for_hook(home: Path, hook: str, grant: PolkitGrant) -> P
 
 def require_rules_dir(grant: PolkitGrant, retry: str) -> None:
     """Raise `UnavailableError` if polkit is not installed or too old. `retry` ends the hint."""
-    if _get_polkit_rules_dir().is_dir():
+    if path_checks.is_dir(_get_polkit_rules_dir()):
         return
-    if relocate_path_under_root(_get_alternate_root_dir(), OLDER_POLKIT).is_dir():
+    if path_checks.is_dir(relocate_path_under_root(_get_alternate_root_dir(), OLDER_POLKIT)):
         raise errors.UnavailableError(
             f"polkit is older than 0.106 and cannot let {grant.user} {grant.verb} only specific "
             "units; no rule was added",

@@ -12,6 +12,7 @@ from broker.cli.node.system_tools import relocate_path_under_root
 from broker.cli.service import sandbox
 from broker.cli.service.control import awaits_conversion
 from broker.cli.service.unit import ACCOUNT, SystemdUnit, build_systemd_unit, is_systemd_running
+from broker.common import path_checks
 from broker.common.errors import ConflictError, SettingsError, UnavailableError
 
 
@@ -31,8 +32,8 @@ def check_and_build_unit(ctx: CLIContext, *, system: bool, every_s: int = 0) -> 
             hint=f"configure your init system to run: {ctx.format_command('up --foreground')}",
         )
     if system:
-        has_work = every_s or unit.timer_file.exists() or awaits_conversion(unit)
-        if unit.distro_package_unit_path.exists() and not has_work:
+        has_work = every_s or path_checks.exists(unit.timer_file) or awaits_conversion(unit)
+        if path_checks.exists(unit.distro_package_unit_path) and not has_work:
             raise ConflictError(
                 f"{unit.distro_package_unit_path} is already provided by a package; nothing was "
                 "changed",
@@ -40,7 +41,7 @@ def check_and_build_unit(ctx: CLIContext, *, system: bool, every_s: int = 0) -> 
             )
         _check_unit_can_access_its_paths(unit)
     unit.check_name_available()
-    if ctx.settings_file.exists():
+    if path_checks.exists(ctx.settings_file):
         _check_node_can_run_under_systemd(ctx, unit)
     return unit
 

@@ -15,6 +15,7 @@ from broker.cli.node import site_records
 from broker.cli.settings_backup import load_valid_part_of_settings
 from broker.cli.truststore.base import TrustStore
 from broker.cli.truststore.system import SystemStore, find_system_trust_store
+from broker.common import path_checks
 from broker.common.deploy.service import list_configs
 from broker.common.errors import MeshError
 from broker.common.host import openssh
@@ -29,7 +30,7 @@ TIMER = Path("/etc/systemd/system/certmesh.timer")
 
 def list_consequences(settings: Settings, paths: Paths) -> list[str]:
     """Say what the removal breaks. The package manager does not tell whether a purge follows."""
-    if not paths.membership.exists():
+    if not path_checks.exists(paths.membership):
         return []
     found = []
     if any(paths.authority.glob("*.sealed")):
@@ -83,7 +84,7 @@ def _format(heading: str, lines: list[str]) -> str:
 def main() -> None:
     """Write one note for a reinstallation, and one for a purge. Say what the removal breaks."""
     NOTES.mkdir(mode=0o700, exist_ok=True)
-    reinstall = describe_reinstall(openssh.load_ssh_setup(), has_timer=TIMER.exists())
+    reinstall = describe_reinstall(openssh.load_ssh_setup(), has_timer=path_checks.exists(TIMER))
     (NOTES / "reinstall").write_text(reinstall, encoding="utf-8")
     file = SYSTEM_HOME / "certmesh.toml"
     keys = ""

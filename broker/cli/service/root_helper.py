@@ -20,6 +20,7 @@ import msgspec
 from broker.cli.node.system_tools import relocate_path_under_root, run_system_command
 from broker.cli.service.undoable_steps import UndoableStep
 from broker.cli.service.unit import SystemdUnit, build_systemd_unit
+from broker.common import path_checks
 from broker.common.deploy import helper
 from broker.common.deploy.messages import Destination
 from broker.common.errors import ConflictError, MalformedMessageError, MeshError, SettingsError
@@ -81,7 +82,7 @@ class RootHelper(msgspec.Struct, frozen=True):
         Raises:
             ConflictError: The helper's name belongs to another node.
         """
-        if self._socket_unit.exists() and not self.is_installed:
+        if path_checks.exists(self._socket_unit) and not self.is_installed:
             raise ConflictError(
                 f"{self._socket_unit} belongs to another node",
                 hint="the unit is named after the node's directory; use a directory with a "
@@ -132,7 +133,7 @@ class RootHelper(msgspec.Struct, frozen=True):
         """Make systemd follow the unit files, whether they were written or removed."""
         unit = self._socket_unit
         command = self.node.build_systemctl_command
-        if unit.exists():
+        if path_checks.exists(unit):
             _run(command("daemon-reload"))
             _run(command("enable", "--no-reload", unit.name))
             _run(command("restart", unit.name))
@@ -195,7 +196,7 @@ def _build_write_step(file: Path, content: bytes) -> UndoableStep:
         if not text:
             file.unlink(missing_ok=True)
             return
-        if not file.parent.is_dir():
+        if not path_checks.is_dir(file.parent):
             file.parent.mkdir(parents=True)
             file.parent.chmod(DIRECTORY_MODE)
         write_atomic(file, text, DESCRIPTION_MODE if file.suffix == ".json" else FILE_MODE)

@@ -13,6 +13,7 @@ from broker.cli.service.conversion import ConversionBlocker, UnitConversion
 from broker.cli.service.root_helper import RootHelper
 from broker.cli.service.undoable_steps import UndoableStep
 from broker.cli.service.unit import ACCOUNT
+from broker.common import path_checks
 from broker.common.deploy.messages import Destination
 from broker.common.deploy.service import (
     SOURCE_KEYS_DIR,
@@ -30,7 +31,7 @@ def convert_services(move: UnitConversion) -> Iterator[UndoableStep | Conversion
     """Hand the copies to the root helper, and treat each COMMAND like a hook."""
     ctx = move.ctx
     helper = RootHelper(move.unit)
-    if not ctx.paths.membership.exists():
+    if not path_checks.exists(ctx.paths.membership):
         return
     directory = service_files.find_directory(ctx.paths, load_own_membership(ctx).host)
     destinations: dict[str, Destination] = {}
@@ -42,7 +43,7 @@ def convert_services(move: UnitConversion) -> Iterator[UndoableStep | Conversion
         if move.from_root and (config.place or config.destination.has_reload):
             destinations[config.label] = replace(config.destination, user=config.user or "root")
             config = replace(config, helper=helper.socket)
-            if (keys := directory / config.label / SOURCE_KEYS_DIR).is_dir():
+            if path_checks.is_dir(keys := directory / config.label / SOURCE_KEYS_DIR):
                 # The node's new user must not get them, and the helper reads the source again.
                 yield UndoableStep(f"delete {keys}", partial(shutil.rmtree, keys))
         elif blocker := _find_place_blocker(move, config):

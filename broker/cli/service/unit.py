@@ -15,6 +15,7 @@ import msgspec
 from broker.cli.context import SYSTEM_HOME, get_user_home_directory
 from broker.cli.node import privileges
 from broker.cli.node.system_tools import relocate_path_under_root
+from broker.common import path_checks
 from broker.common.errors import ConflictError, SettingsError
 
 ROOT_VARIABLE = "CERTMESH_SERVICE_ROOT"
@@ -123,7 +124,7 @@ class SystemdUnit(msgspec.Struct, frozen=True):
 
     def check_name_available(self) -> None:
         """Raise `ConflictError` if another node's unit already has this name."""
-        if self.file.exists() and not self._is_unit_for_this_node(self.file):
+        if path_checks.exists(self.file) and not self._is_unit_for_this_node(self.file):
             raise ConflictError(
                 f"{self.file} belongs to another node",
                 hint="the unit is named after the node's directory; use a directory "

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from itertools import groupby
 from pathlib import Path
 
+from broker.common import path_checks
 from broker.common.errors import ConflictError, InternalError
 from broker.common.host import openssh, openssh_config, sshd
 from broker.common.host.openssh import SSHSetup
@@ -36,7 +37,13 @@ def read_server_options(daemon: sshd.Daemon) -> Options:
 
 def read_client_options(file: Path = CLIENT_CONFIG) -> Options:
     """Return the system-wide client options for a short host name."""
-    command = ("ssh", "-G", "-F", str(file) if file.exists() else "/dev/null", SAMPLE_HOST)
+    command = (
+        "ssh",
+        "-G",
+        "-F",
+        str(file) if path_checks.exists(file) else "/dev/null",
+        SAMPLE_HOST,
+    )
     try:
         return _parse_options(openssh.run_openssh_or_systemctl(command))
     except InternalError as error:

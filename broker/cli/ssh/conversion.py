@@ -11,6 +11,7 @@ from broker.cli.service.polkit import PolkitGrant
 from broker.cli.service.undoable_steps import UndoableStep
 from broker.cli.service.unit import ACCOUNT
 from broker.cli.ssh import install
+from broker.common import path_checks
 from broker.common.host import openssh, sshd
 
 
@@ -18,7 +19,7 @@ def convert_ssh(move: UnitConversion) -> Iterator[UndoableStep | ConversionBlock
     """Let the unit write the SSH files that the node keeps current, and reload sshd."""
     if (setup := openssh.load_ssh_setup_for_node(move.ctx.home)) is None:
         return
-    previous = openssh.LIVE_DIR.stat().st_uid if openssh.LIVE_DIR.is_dir() else None
+    previous = openssh.LIVE_DIR.stat().st_uid if path_checks.is_dir(openssh.LIVE_DIR) else None
     if previous is not None:
         yield UndoableStep(
             f"change the owner of {openssh.LIVE_DIR} to {ACCOUNT}",

@@ -32,6 +32,7 @@ from broker.cli.ssh import client, config, revoked_keys, search_acl, server
 from broker.cli.ssh.plan import SSHSetupPlan, list_unloaded_files
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.cli.terminal.prompt import ask_yes_no
+from broker.common import path_checks
 from broker.common.errors import (
     ConflictError,
     DeadlineError,
@@ -137,7 +138,9 @@ def get_node_uid(ctx: CLIContext) -> int:
 def _create_directories(ctx: CLIContext) -> None:
     uid = get_node_uid(ctx)
     with as_root(ctx):
-        if not openssh.LIVE_DIR.is_dir() and (unit := _get_systemd_unit_and_drop_in_path(ctx)):
+        if not path_checks.is_dir(openssh.LIVE_DIR) and (
+            unit := _get_systemd_unit_and_drop_in_path(ctx)
+        ):
             # The running unit lost its writable mount with the directory, and must restart.
             _write_or_delete_config_file(unit[1], None)
         for directory in (openssh.CERTMESH_DIR, openssh.PRINCIPALS_DIR, openssh.LIVE_DIR):
@@ -148,7 +151,7 @@ def _create_directories(ctx: CLIContext) -> None:
 
 
 def _create_directory(directory: Path) -> None:
-    if not directory.is_dir():
+    if not path_checks.is_dir(directory):
         directory.mkdir()
         directory.chmod(DIRECTORY_MODE)
         fsync_directory(directory.parent)
@@ -167,7 +170,7 @@ def _allow_unit_to_write_live_dir(ctx: CLIContext) -> None:
 
     This is never undone on failure: the restart may lock the CA, and a retry must not repeat it.
     """
-    if (found := _get_systemd_unit_and_drop_in_path(ctx)) is None or found[1].exists():
+    if (found := _get_systemd_unit_and_drop_in_path(ctx)) is None or path_checks.exists(found[1]):
         return
     (unit, drop_in) = found
     api = ctx.create_api_client()
@@ -177,7 +180,7 @@ def _allow_unit_to_write_live_dir(ctx: CLIContext) -> None:
     with restart_note.posted(ctx.paths), as_root(ctx):
         _write_or_delete_config_file(drop_in, SANDBOX_DROP_IN)
         run_system_command(("systemctl", "daemon-reload"))
-        if not ctx.paths.timer.exists():
+        if not path_checks.exists(ctx.paths.timer):
             ctx.screen.print_note(f"restarting {unit}, so that it may write to {openssh.LIVE_DIR}")
             run_system_command(("systemctl", "try-restart", unit))
     wait_until_restarted(api, was_primary=was_primary)
@@ -237,7 +240,7 @@ def _write_configuration(ctx: CLIContext, plan: SSHSetupPlan, view: SSHTrustView
     found = plan.sshd
     steps = []
     for path, text in config.render_ssh_config_files(setup, plan.known_hosts_files).items():
-        before = path.read_text(errors="replace") if path.exists() else None
+        before = path.read_text(errors="replace") if path_checks.exists(path) else None
         do = partial(_write_or_delete_config_file, path, text)
         undo = partial(_write_or_delete_config_file, path, before)
         steps.append(UndoableStep(f"write {path}", do, undo))
@@ -314,7 +317,7 @@ def uninstall(ctx: CLIContext, kept_keys: tuple[str, ...]) -> bool:
         _write_or_delete_config_file(openssh.USER_CAS, None)
         changed = bool(kept_keys) and revoked_keys.keep(kept_keys)
         for path in (*(() if kept_keys else (openssh.SERVER_DROP_IN,)), openssh.CLIENT_DROP_IN):
-            changed |= path.exists()
+            changed |= path_checks.exists(path)
             _write_or_delete_config_file(path, None)
         if found is not None:
             try:
@@ -326,7 +329,7 @@ def uninstall(ctx: CLIContext, kept_keys: tuple[str, ...]) -> bool:
         principals = openssh.PRINCIPALS_DIR.glob("*")
         anchors = (*principals, openssh.KNOWN_HOSTS, openssh.SETUP_FILE)
         live = (openssh.HOST_CERTIFICATE, openssh.HOST_KRL, openssh.STATUS_FILE, openssh.LOCK_FILE)
-        if openssh.LIVE_DIR.is_dir():
+        if path_checks.is_dir(openssh.LIVE_DIR):
             search_acl.withdraw(openssh.SERVER_DROP_IN.parent, openssh.LIVE_DIR.stat().st_uid)
             os.chown(openssh.LIVE_DIR, 0, 0)
         for path in (*anchors, *live):
@@ -335,7 +338,7 @@ def uninstall(ctx: CLIContext, kept_keys: tuple[str, ...]) -> bool:
             _write_or_delete_config_file(unit[1], None)
             run_system_command(("systemctl", "daemon-reload"))
     polkit.remove_polkit_rule_for_hook(ctx.home, POLKIT_RULE)
-    was_enabled = ctx.settings_file.exists() and ctx.settings.ssh.enabled
+    was_enabled = path_checks.exists(ctx.settings_file) and ctx.settings.ssh.enabled
     if was_enabled:
         change_settings(ctx, {"ssh.enabled": None})
     return was_enabled or changed or setup is not None
@@ -345,7 +348,7 @@ def _inspect_sshd_before_removal(
     ctx: CLIContext, setup: SSHSetup | None
 ) -> server.RunningSSHServer | None:
     """Return the sshd to reload. There is none if a reload could lock someone out."""
-    if not openssh.SERVER_DROP_IN.exists() and (setup is None or setup.server is None):
+    if not path_checks.exists(openssh.SERVER_DROP_IN) and (setup is None or setup.server is None):
         return None
     try:
         if (daemon := server.find_daemon(setup)) is None:

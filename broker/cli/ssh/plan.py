@@ -7,6 +7,7 @@ from pathlib import Path
 import msgspec
 
 from broker.cli.ssh import client, config, pinned_keys, revoked_keys, search_acl, server
+from broker.common import path_checks
 from broker.common.certfiles.ssh import parse_public_key
 from broker.common.errors import ConflictError, NotFoundError
 from broker.common.host import openssh, sshd, sshd_usage
@@ -165,7 +166,9 @@ def list_unloaded_files(found: server.RunningSSHServer, previous: SSHSetup | Non
     """Return the configuration files, other than ours, that changed after sshd loaded them."""
     known = previous.server if previous is not None and previous.server else found.describe()
     changed = sshd_usage.list_unloaded_changes(known, found.daemon, found.files)
-    return [path for path in changed if path != openssh.SERVER_DROP_IN and path.is_file()]
+    return [
+        path for path in changed if path != openssh.SERVER_DROP_IN and path_checks.is_file(path)
+    ]
 
 
 def _iter_host_consequences(setup: SSHSetup, previous: SSHSetup | None) -> Iterator[str]:

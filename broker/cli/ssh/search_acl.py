@@ -11,6 +11,8 @@ import stat
 import struct
 from pathlib import Path
 
+from broker.common import path_checks
+
 _ATTRIBUTE = "system.posix_acl_access"
 _VERSION = 2
 _NO_ID = 0xFFFFFFFF
@@ -26,7 +28,7 @@ _PRIVATE_MODE = 0o700
 
 def is_needed(directory: Path, uid: int) -> bool:
     """Return whether the directory is closed to this user, and `grant` can open it."""
-    if not uid or not directory.is_dir():
+    if not uid or not path_checks.is_dir(directory):
         return False
     # A package update restores the mode, which masks our entry but does not remove it.
     is_private = stat.S_IMODE(directory.stat().st_mode) == _PRIVATE_MODE

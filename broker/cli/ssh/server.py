@@ -10,6 +10,7 @@ from pathlib import Path
 import msgspec
 
 from broker.cli.ssh import config
+from broker.common import path_checks
 from broker.common.certfiles.ssh_proof import sign_proof
 from broker.common.errors import ConflictError, InternalError, NotFoundError
 from broker.common.host import openssh, sshd, sshd_usage
@@ -122,7 +123,7 @@ def choose_host_key(found: RunningSSHServer, host_key: str) -> str:
     if host_key == NO_HOST_KEY:
         return ""
     keys = [f"{key.removesuffix('.pub')}.pub" for key in found.options.get("hostkey", ())]
-    keys = [key for key in keys if Path(key).exists()]
+    keys = [key for key in keys if path_checks.exists(Path(key))]
     keys.sort(key=lambda key: not openssh.read_file(Path(key)).startswith(b"ssh-ed25519 "))
     wanted = host_key and f"{Path(host_key.removesuffix('.pub')).absolute()}.pub"
     if (chosen := wanted or next(iter(keys), "")) not in keys:

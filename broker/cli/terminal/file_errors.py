@@ -5,6 +5,7 @@ import os
 from pathlib import Path
 from shlex import quote
 
+from broker.common import path_checks
 from broker.common.errors import StorageError
 
 UID_MAP = Path("/proc/self/uid_map")
@@ -28,7 +29,7 @@ def to_user_error(error: OSError) -> StorageError | None:
 
 
 def _explain_permission_error(path: Path) -> StorageError | None:
-    # os.path.exists, unlike Path.exists, returns False for a path that cannot be examined.
+    # os.path.exists, unlike path_checks.exists, returns False for a path that cannot be examined.
     existing = next(part for part in (path, *path.parents) if os.path.exists(part))  # noqa: PTH110
     owner = existing.stat().st_uid
     uid = os.geteuid()
@@ -48,7 +49,9 @@ def _explain_permission_error(path: Path) -> StorageError | None:
         f"if that path is meant for this node, run as root: {chown}; "
         f"otherwise run certmesh as {user}"
     )
-    if existing.is_dir() and os.access(existing, os.W_OK):  # a volume shared through its group
+    if path_checks.is_dir(existing) and os.access(
+        existing, os.W_OK
+    ):  # a volume shared through its group
         remedy = f"use a new directory inside it: --home {quote(str(existing / 'node'))}"
     return StorageError(
         f"permission denied: {existing} belongs to {name}, and certmesh runs as uid {uid}",

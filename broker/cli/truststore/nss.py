@@ -28,6 +28,7 @@ from broker.cli.truststore.anchor import (
 )
 from broker.cli.truststore.base import RootTrustState, State, TrustStore, UnavailableStore
 from broker.cli.user_files import OSUser
+from broker.common import path_checks
 from broker.common.errors import ConflictError, InternalError
 from broker.common.host import distro
 
@@ -118,7 +119,7 @@ def _explain_missing_database(dirs: UserHomeAndXDGPaths) -> RootTrustState:
         for name in _BROWSERS
         for path in _BIN_DIRECTORIES
     )
-    browser = next((path.name for path in candidates if path.exists()), "")
+    browser = next((path.name for path in candidates if path_checks.exists(path)), "")
     if not browser:
         return RootTrustState("nss", str(dirs.home), "none", "no NSS database was found")
     if dirs.root is None and dirs.sudo_user is None and os.geteuid() < REGULAR_UID_MIN:

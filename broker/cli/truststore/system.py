@@ -26,6 +26,7 @@ from broker.cli.truststore.anchor import (
     parse_installed_anchor,
 )
 from broker.cli.truststore.base import RootTrustState, State, TrustStore, UnavailableStore
+from broker.common import path_checks
 from broker.common.errors import ConflictError, ForbiddenError, StorageError
 from broker.common.host import distro
 from broker.common.runtime.files import write_atomic
@@ -101,7 +102,9 @@ LAYOUTS = (
 def find_system_trust_store(root: Path | None) -> TrustStore:
     """Return the system store (under `root`, if set), or a placeholder if its tool is missing."""
     layouts = (
-        layout for layout in LAYOUTS if relocate_path_under_root(root, layout.marker).is_dir()
+        layout
+        for layout in LAYOUTS
+        if path_checks.is_dir(relocate_path_under_root(root, layout.marker))
     )
     store = SystemStore(next(layouts, _DEBIAN), root)
     if store.has_ca_bundle_update_tool:
@@ -129,14 +132,14 @@ class SystemStore(msgspec.Struct, frozen=True):
             relocate_path_under_root(self.root, Path(directory))
             for directory in TOOL_PATH.split(":")
         )
-        return any((directory / tool).exists() for directory in directories)
+        return any(path_checks.exists(directory / tool) for directory in directories)
 
     def get_anchor_install_status(self, anchor: TrustAnchor) -> RootTrustState:
         """Return the root's state in this store."""
         state = self._get_root_install_state(anchor)
         path = self.get_root_certificate_path(anchor)
         detail, hint = _STATE_MESSAGES[state]
-        if state == "stale" and not path.exists():
+        if state == "stale" and not path_checks.exists(path):
             detail, hint = self._explain_bundled_root(anchor)
         return RootTrustState("system", str(path), state, detail, hint)
 
@@ -144,7 +147,7 @@ class SystemStore(msgspec.Struct, frozen=True):
         """Return why the bundle has the root although our file does not exist, and what to do."""
         rebuild = self.layout.force_rebuild
         for file in sorted(self.get_root_certificate_path(anchor).parent.rglob("*")):
-            is_readable = os.access(file, os.R_OK) and file.is_file()
+            is_readable = os.access(file, os.R_OK) and path_checks.is_file(file)
             if is_readable and anchor.pin in compute_pem_fingerprints(_read_if_exists(file) or ""):
                 hint = f"to stop trusting the root, remove it from {file}, then run: {rebuild}"
                 return f"trusted through {file}, which was installed separately", hint

@@ -19,6 +19,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
+from broker.common import path_checks
 from broker.common.clock import monotonic_ms
 from broker.common.deploy import lineage, programs
 from broker.common.deploy.messages import Destination
@@ -58,7 +59,7 @@ def name_copies(directory: str) -> dict[str, str]:
 
 def has_systemd() -> bool:
     """Return whether this process can start a transient unit."""
-    return os.geteuid() == 0 and Path("/run/systemd/system").is_dir()
+    return os.geteuid() == 0 and path_checks.is_dir(Path("/run/systemd/system"))
 
 
 class _Outcome(NamedTuple):

@@ -16,6 +16,7 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
+from broker.common import path_checks
 from broker.common.clock import monotonic_ms, wall_clock_s
 from broker.common.deploy import commands, programs, units
 from broker.common.deploy.messages import (
@@ -205,7 +206,9 @@ class Container(msgspec.Struct, frozen=True, rename="pascal"):
         """Return the files that are mounted singly. Such a mount does not follow a rename."""
         sources = [Path(os.path.realpath(m.source)) for m in self.mounts or () if m.source]
         real = Path(os.path.realpath(directory))
-        return sorted(path.name for path in sources if path.parent == real and not path.is_dir())
+        return sorted(
+            path.name for path in sources if path.parent == real and not path_checks.is_dir(path)
+        )
 
 
 def _has_deleted_mount(container: Container, directory: str) -> bool:

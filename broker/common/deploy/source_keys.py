@@ -10,6 +10,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from broker.common import path_checks
 from broker.common.clock import wall_clock_s
 from broker.common.deploy import source_faults
 from broker.common.deploy.messages import DeployRequest, DeployResult, Source
@@ -47,7 +48,7 @@ def fetch(source: Source | None, request: DeployRequest, directory: Path) -> Dep
     current = directory / compute_id(pair.fullchain)
     try:
         ensure_private_directory(directory)
-        if not current.exists() or current.read_bytes() != pair.key:
+        if not path_checks.exists(current) or current.read_bytes() != pair.key:
             write_atomic(current, pair.key)
         for file in directory.iterdir():
             if file != current and file.name not in request.keep:

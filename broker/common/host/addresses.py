@@ -13,6 +13,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
+from broker.common import path_checks
 from broker.common.settings import advertised_addresses
 
 DEFAULT_ROUTE_TARGETS = ("192.0.2.1", "2001:db8::1")
@@ -224,7 +225,7 @@ def _iter_unstable_ipv6_addresses() -> Iterator[str]:
 def _is_internal_bridge(interface: str) -> bool:
     """Return whether the interface is a bridge without a physical port, as used for containers."""
     sysfs_dir = Path("/sys/class/net", interface)
-    if not (sysfs_dir / "bridge").exists():
+    if not path_checks.exists(sysfs_dir / "bridge"):
         return False
     ports = (Path("/sys/class/net", port.name) for port in sysfs_dir.glob("brif/*"))
     return not any(map(_is_physical_port, ports))
@@ -232,7 +233,7 @@ def _is_internal_bridge(interface: str) -> bool:
 
 def _is_physical_port(port: Path) -> bool:
     """Return whether a bridge port is a physical device, or a bond or VLAN on top of one."""
-    return (port / "device").exists() or any(port.glob("lower_*"))
+    return path_checks.exists(port / "device") or any(port.glob("lower_*"))
 
 
 def _is_tunnel(interface: str) -> bool:

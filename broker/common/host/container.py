@@ -4,6 +4,8 @@ import os
 import re
 from pathlib import Path
 
+from broker.common import path_checks
+
 MARKER_FILES = (Path("/.dockerenv"), Path("/run/.containerenv"))
 INTERFACES = Path("/sys/class/net")
 BRIDGE_NETWORK_WARNING = (
@@ -18,7 +20,7 @@ BRIDGE_NETWORK_HINT = (
 def is_in_container() -> bool:
     """Return whether this is a Docker or Podman container. LXC behaves like a machine."""
     return os.environ.get("container") in {"docker", "oci", "podman"} or any(  # noqa: SIM112 (a lowercase convention)
-        marker.exists() for marker in MARKER_FILES
+        path_checks.exists(marker) for marker in MARKER_FILES
     )
 
 
@@ -38,7 +40,7 @@ def is_on_bridge_network() -> bool:
 
 def _is_ethernet_and_up(interface: Path) -> bool:
     return (
-        interface.is_dir()
+        path_checks.is_dir(interface)
         and (interface / "type").read_text().strip() == "1"  # ARPHRD_ETHER
         and (interface / "operstate").read_text().strip() != "down"
     )

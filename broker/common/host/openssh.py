@@ -11,6 +11,7 @@ from pathlib import Path
 
 import msgspec
 
+from broker.common import path_checks
 from broker.common.errors import (
     DeadlineError,
     InternalError,
@@ -132,7 +133,8 @@ def read_file(path: Path) -> bytes:
 
 def write_if_changed(path: Path, content: bytes) -> bool:
     """Make `path` a world-readable file with this content, and return whether it had to change."""
-    if read_file(path) == content and path.exists() and path.stat().st_mode & 0o444 == 0o444:  # noqa: PLR2004 (readable by all)
+    is_same = read_file(path) == content and path_checks.exists(path)
+    if is_same and path.stat().st_mode & 0o444 == 0o444:  # noqa: PLR2004 (readable by all)
         return False
     write_atomic(path, content, PUBLIC_FILE_MODE)
     return True

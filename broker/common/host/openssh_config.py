@@ -12,6 +12,7 @@ from pathlib import Path
 
 import msgspec
 
+from broker.common import path_checks
 from broker.common.host import openssh
 
 INCLUDE_DEPTH_MAX = 16
@@ -123,7 +124,7 @@ def _read_text(file: Path) -> str | None:
     if content := openssh.read_file(file):
         return content.decode(errors="replace") if len(content) < openssh.FILE_BYTES_MAX else None
     try:
-        return None if file.is_file() and file.stat().st_size else ""
+        return None if path_checks.is_file(file) and file.stat().st_size else ""
     except OSError:
         return None
 

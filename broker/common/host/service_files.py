@@ -8,6 +8,7 @@ import grp
 import pwd
 from pathlib import Path
 
+from broker.common import path_checks
 from broker.common.runtime import symlink_copies
 from broker.common.runtime.files import ensure_private_directory, fsync_directory
 from broker.common.runtime.paths import Paths
@@ -39,21 +40,21 @@ def migrate_legacy_directory(paths: Paths, host: str) -> bool:
     """
     link = _get_services_symlink_path(paths, host)
     directory = paths.certificates / SERVICES_DIR
-    if link.is_symlink():
+    if path_checks.is_symlink(link):
         return True
-    if link.is_dir():
-        if not directory.is_dir():
+    if path_checks.is_dir(link):
+        if not path_checks.is_dir(directory):
             ensure_private_directory(directory)
-        for entry in sorted(link.iterdir(), key=Path.is_file):  # configuration files last
-            if (moved := directory / entry.name).exists():
+        for entry in sorted(link.iterdir(), key=path_checks.is_file):  # configuration files last
+            if path_checks.exists(moved := directory / entry.name):
                 symlink_copies.set_aside(entry, moved, directory)
             else:
                 entry.rename(moved)
         fsync_directory(directory)
         link.rmdir()
-    if link.parent.is_dir() and any(directory.glob("*.json")):
+    if path_checks.is_dir(link.parent) and any(directory.glob("*.json")):
         link.symlink_to(Path("..", SERVICES_DIR))
-    return link.is_symlink()
+    return path_checks.is_symlink(link)
 
 
 def _get_services_symlink_path(paths: Paths, host: str) -> Path:

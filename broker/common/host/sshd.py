@@ -18,6 +18,7 @@ from typing import NamedTuple, override
 
 import msgspec
 
+from broker.common import path_checks
 from broker.common.errors import InternalError, MeshError, UnavailableError
 from broker.common.host import openssh
 
@@ -90,7 +91,7 @@ def find(pid_file: str = DEFAULT_PID_FILE) -> Daemon | None:
 
     If a socket unit has not started sshd yet, this connects to it first.
     """
-    if SYSTEMD_RUNTIME_DIR.is_dir() and (daemon := _find_in_systemd()):
+    if path_checks.is_dir(SYSTEMD_RUNTIME_DIR) and (daemon := _find_in_systemd()):
         return daemon
     pid = openssh.read_file(Path(pid_file)).strip()
     if pid.isdigit() and (daemon := _read_process(int(pid))):

@@ -5,6 +5,7 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
+from broker.common import path_checks
 from broker.common.certfiles.pem import parse_pem_or_der_blocks
 from broker.common.certfiles.x509_fields import PARSE_ERRORS, load_third_party_certificate
 from broker.common.errors import FileRejectedError
@@ -15,7 +16,7 @@ def load() -> tuple[bytes, ...]:
     """Return the DER roots in `SSL_CERT_FILE`, or else in the system's bundle. It may have none."""
     chosen = Path(os.environ.get("SSL_CERT_FILE", ""))
     with suppress(OSError, FileRejectedError):
-        if file := chosen if chosen.is_file() else bundle.find_system_roots():
+        if file := chosen if path_checks.is_file(chosen) else bundle.find_system_roots():
             return _parse(file, file.stat().st_ctime_ns)
     return ()
 

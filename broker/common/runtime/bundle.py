@@ -4,6 +4,8 @@ import sys
 from pathlib import Path
 from typing import NamedTuple
 
+from broker.common import path_checks
+
 FILE = Path(sys.prefix, "CERTMESH_BUNDLE")
 SYSTEM_ROOTS = (
     Path("/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem"),  # Fedora, RHEL
@@ -30,4 +32,4 @@ def read() -> Bundle | None:
 
 def find_system_roots() -> Path | None:
     """Return the host's file of trusted roots, whose location a bundled OpenSSL does not know."""
-    return next(filter(Path.is_file, SYSTEM_ROOTS), None)
+    return next(filter(path_checks.is_file, SYSTEM_ROOTS), None)

@@ -23,6 +23,7 @@ from pathlib import Path
 
 import msgspec
 
+from broker.common import path_checks
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
 from broker.common.settings.users import get_shared_primary_gid
@@ -166,7 +167,7 @@ def _needs_cap_dac_override(path: Path) -> bool:
     """
     try:
         real = path.resolve()
-        existing = next(part for part in (real, *real.parents) if part.exists())
+        existing = next(part for part in (real, *real.parents) if path_checks.exists(part))
         if existing.stat().st_uid != os.geteuid():
             return True
         ancestors = [part.stat() for part in existing.parents]

@@ -5,9 +5,11 @@ import os
 import shutil
 from pathlib import Path
 
+from broker.common import path_checks
+
 
 def is_real_directory(path: Path) -> bool:
-    return path.is_dir() and not path.is_symlink()
+    return path_checks.is_dir(path) and not path_checks.is_symlink(path)
 
 
 def set_aside(copy: Path, original: Path, into: Path) -> None:
@@ -28,7 +30,7 @@ def set_aside(copy: Path, original: Path, into: Path) -> None:
 def _is_contained_in(copy: Path, original: Path) -> bool:
     try:
         if not is_real_directory(copy):
-            return copy.is_symlink() or filecmp.cmp(copy, original, shallow=False)
+            return path_checks.is_symlink(copy) or filecmp.cmp(copy, original, shallow=False)
         return all(_is_contained_in(entry, original / entry.name) for entry in copy.iterdir())
     except OSError:
         return False

@@ -6,6 +6,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal
 
+from broker.common import path_checks
+
 Stage = Literal["pre", "deploy", "post"]
 STAGES: tuple[Stage, ...] = ("pre", "deploy", "post")
 
@@ -36,7 +38,7 @@ def list_non_executable_hooks(home: Path) -> list[tuple[str, str]]:
     files = (
         file
         for directory in directories
-        if directory.is_dir()
+        if path_checks.is_dir(directory)
         for file in sorted(directory.iterdir())
     )
     return [
@@ -79,7 +81,7 @@ def _is_visible_non_backup_file(file: Path) -> bool:
     """Return whether `file` is a regular file that is neither hidden nor an editor backup."""
     # Skip hidden files and editor backups, as certbot does.
     leftover = file.name.startswith(".") or file.name.endswith(("~", ".bak", ".orig", ".rej"))
-    return not leftover and file.is_file()
+    return not leftover and path_checks.is_file(file)
 
 
 HookEvent = Literal["issued", "renewed", "revoked", "ca_changed", "crl_changed"]

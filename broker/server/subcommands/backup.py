@@ -19,7 +19,7 @@ from pathlib import Path
 
 import msgspec
 
-from broker.common import errors
+from broker.common import errors, path_checks
 from broker.common.clock import wall_clock_s
 from broker.common.host import mounts
 from broker.common.runtime.files import ensure_private_directory
@@ -123,7 +123,9 @@ def _advise_on_write_error(error: OSError, directory: Path, *, is_configured: bo
 
 
 def _is_in_unit_sandbox() -> bool:
-    return Path("/run/systemd/system").is_dir() and bool(os.statvfs("/").f_flag & os.ST_RDONLY)
+    return path_checks.is_dir(Path("/run/systemd/system")) and bool(
+        os.statvfs("/").f_flag & os.ST_RDONLY
+    )
 
 
 def _choose_unused_backup_path(params: BackupParams) -> Path:
@@ -206,13 +208,17 @@ def _copy_backup_files(
             hint="run this on the primary or on a standby",
         )
     for name, source in ((MEMBERSHIP, paths.membership), (SETTINGS, paths.settings)):
-        if source.exists():
+        if path_checks.exists(source):
             shutil.copy(source, workdir / name)
     files = {name: workdir / name for name in (LEDGER, ARCHIVE, MEMBERSHIP, SETTINGS)}
-    directories = [entry for entry in workdir.iterdir() if entry.is_dir()]
+    directories = [entry for entry in workdir.iterdir() if path_checks.is_dir(entry)]
     for directory in sorted(directories):
         files |= {f"{directory.name}/{path.name}": path for path in sorted(directory.iterdir())}
-    return {name: path for name, path in files.items() if path.exists()}, membership, vault
+    return (
+        {name: path for name, path in files.items() if path_checks.exists(path)},
+        membership,
+        vault,
+    )
 
 
 def _verify_ledger_copy(copy: Path, host: str) -> tuple[MeshRow, RolloverRow | None, JournalHead]:

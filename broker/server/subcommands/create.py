@@ -13,6 +13,7 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
+from broker.common import path_checks
 from broker.common.clock import boottime_ms, wall_clock_s
 from broker.common.display.formatting import format_datetime
 from broker.common.errors import MeshExistsError, NameNotAllowedError
@@ -288,7 +289,7 @@ def _build_first_node_sans(
 def move_aside_interrupted_setup_files(paths: Paths) -> None:
     """Move the files of an interrupted create or restore into an `unfinished-*` directory."""
     node_files = (paths.authority, paths.ledger, paths.archive, paths.ca_unlock_secret_file)
-    leftovers = [path for path in node_files if path.exists()]
+    leftovers = [path for path in node_files if path_checks.exists(path)]
     # Inactive CAs of a rollover, which an interrupted restore may already have written.
     leftovers += sorted(paths.data.glob(f"{paths.authority.name}.{INACTIVE_PREFIX}*"))
     if not leftovers:
@@ -299,7 +300,7 @@ def move_aside_interrupted_setup_files(paths: Paths) -> None:
         path.rename(destination / path.name)
         for suffix in ("-wal", "-shm"):
             sidecar = Path(f"{path}{suffix}")
-            if sidecar.exists():
+            if path_checks.exists(sidecar):
                 sidecar.rename(destination / sidecar.name)
 
 

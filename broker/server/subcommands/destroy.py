@@ -18,7 +18,7 @@ from pathlib import Path
 
 import msgspec
 
-from broker.common import errors
+from broker.common import errors, path_checks
 from broker.common.clock import wall_clock_s
 from broker.common.runtime.files import ensure_private_directory, fsync_directory, write_atomic
 from broker.common.runtime.paths import Paths
@@ -99,7 +99,7 @@ def _choose_destroyed_mesh_archive_dir(paths: Paths, membership: Membership) -> 
     """Return the directory for the mesh's history, reusing that of an interrupted attempt."""
     earlier = sorted(paths.data.glob(f"destroyed-{membership.mesh_name}-*"))
     # The last match is not enough: the glob also matches meshes whose name starts with this one's.
-    interrupted = [path for path in earlier if not (path / paths.membership.name).exists()]
+    interrupted = [path for path in earlier if not path_checks.exists(path / paths.membership.name)]
     if interrupted:
         return interrupted[-1]
     timestamp = datetime.fromtimestamp(wall_clock_s(), UTC).strftime("%Y%m%dT%H%M%SZ")
@@ -114,7 +114,7 @@ def _record_destruction_and_move_ledger(
     Returns the number of journal entries.
     """
     moved_ledger = history_dir / paths.ledger.name
-    if not paths.ledger.exists():
+    if not path_checks.exists(paths.ledger):
         _move_journal_archive(paths, history_dir)
         with closing(Ledger.open(moved_ledger, node=membership.host)) as ledger:
             return ledger.head.sequence
@@ -141,7 +141,7 @@ def _record_destruction_and_move_ledger(
 
 def _move_journal_archive(paths: Paths, history_dir: Path) -> None:
     """Move the journal archive to `history_dir`, because the audit log is incomplete without it."""
-    if paths.archive.exists():
+    if path_checks.exists(paths.archive):
         paths.archive.rename(history_dir / paths.archive.name)
 
 
@@ -221,7 +221,7 @@ def _list_key_files(paths: Paths) -> list[Path]:
         path
         for directory in _list_key_directories(paths)
         for path in sorted(directory.rglob("*"))
-        if path.is_file() and not path.is_symlink()
+        if path_checks.is_file(path) and not path_checks.is_symlink(path)
     ]
 
 
@@ -231,7 +231,7 @@ def _list_key_directories(paths: Paths) -> tuple[Path, ...]:
     unfinished = sorted(paths.data.glob(f"{UNFINISHED_PREFIX}*"))
     keys = (paths.ca_unlock_secret_file.parent, paths.certificates, get_curve_key_directory(paths))
     offered = paths.data / fresh_copy.DIRECTORY
-    return (*keys, *(path for path in (*vaults, *unfinished, offered) if path.is_dir()))
+    return (*keys, *(path for path in (*vaults, *unfinished, offered) if path_checks.is_dir(path)))
 
 
 def _overwrite_with_random_bytes(path: Path) -> None:
@@ -247,11 +247,11 @@ def _remove_key_directories(paths: Paths) -> None:
     """Delete the key directories bottom-up, without following symlinks."""
     for directory in _list_key_directories(paths):
         for path in sorted(directory.rglob("*"), reverse=True):
-            if path.is_dir() and not path.is_symlink():
+            if path_checks.is_dir(path) and not path_checks.is_symlink(path):
                 path.rmdir()
             else:
                 path.unlink()
-        if directory.is_dir():
+        if path_checks.is_dir(directory):
             directory.rmdir()
     paths.shared_settings.unlink(missing_ok=True)
     fsync_directory(paths.data)

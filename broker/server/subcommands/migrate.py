@@ -11,6 +11,7 @@ from contextlib import closing
 import msgspec
 from msgspec.structs import replace
 
+from broker.common import path_checks
 from broker.common.errors import ConflictError, LedgerDamagedError, NoMeshError
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
@@ -113,7 +114,7 @@ def _plan_migration(
 
 
 def _require_ledger_file_exists(paths: Paths) -> None:
-    if not paths.ledger.exists():
+    if not path_checks.exists(paths.ledger):
         raise NoMeshError(f"{paths.ledger} is missing", hint="certmesh status")
 
 
@@ -126,7 +127,7 @@ def _require_no_unreplicated_entries(source: Ledger) -> None:
 
 
 def _require_no_ledger_file(paths: Paths) -> None:
-    if paths.ledger.exists():
+    if path_checks.exists(paths.ledger):
         raise ConflictError(
             f"{paths.ledger} already exists", hint="if it is an old ledger, move it out of the way"
         )

@@ -24,7 +24,7 @@ from pathlib import Path
 
 import msgspec
 
-from broker.common import errors, rehearsal
+from broker.common import errors, path_checks, rehearsal
 from broker.common.clock import wall_clock_s
 from broker.common.host.addresses import detect_addresses, is_local_address
 from broker.common.runtime.files import ensure_private_directory, fsync_directory, write_atomic
@@ -248,7 +248,7 @@ def _install_restored_files(
     install_ca_key_directory(paths.authority, backup.vault.root, backup.vault.issuing, sealed)
     for inactive in sorted(backup.workdir.glob(f"{AUTHORITY}.aside-*")):
         inactive.rename(paths.data / inactive.name)
-    if (backup.workdir / ARCHIVE).exists():
+    if path_checks.exists(backup.workdir / ARCHIVE):
         (backup.workdir / ARCHIVE).rename(paths.archive)
     (backup.workdir / LEDGER).rename(paths.ledger)
     fsync_directory(paths.data)
@@ -355,7 +355,7 @@ def _is_for_service(step: ReplacementStep) -> bool:
 
 def _read_settings_file(backup: ExtractedBackup) -> str:
     file = backup.workdir / SETTINGS
-    raw = file.read_bytes()[:SETTINGS_BYTES_MAX] if file.exists() else b""
+    raw = file.read_bytes()[:SETTINGS_BYTES_MAX] if path_checks.exists(file) else b""
     try:
         return decode_text(raw)
     except EncodingError:

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from types import FrameType
 
+from broker.common import path_checks
 from broker.common.errors import BusyError, StorageError
 from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.files import ensure_private_directory
@@ -58,7 +59,7 @@ def copy_ca_key_directory(live: Path, copy: Path) -> int:
         source = append_suffix(live, suffix)
         target = append_suffix(copy, suffix)
         try:
-            count += _copy_files(source, target) if source.is_dir() else 0
+            count += _copy_files(source, target) if path_checks.is_dir(source) else 0
         except FileNotFoundError:
             raise BusyError(
                 "the CA keys changed while they were copied", hint="try again"
@@ -70,7 +71,7 @@ def copy_ca_key_directory(live: Path, copy: Path) -> int:
 
 def _copy_files(source: Path, target: Path) -> int:
     ensure_private_directory(target)
-    files = [path for path in source.iterdir() if path.is_file()]
+    files = [path for path in source.iterdir() if path_checks.is_file(path)]
     for path in files:
         shutil.copy(path, target / path.name)
     return len(files)

@@ -7,6 +7,7 @@ Whatever cannot be read or understood counts as reading one.
 import re
 from pathlib import Path
 
+from broker.common import path_checks
 from broker.common.deploy.service import ServiceDescription
 
 CONFIG_FILES = {"caddy": Path("/etc/caddy/Caddyfile"), "dovecot": Path("/etc/dovecot/dovecot.conf")}
@@ -45,8 +46,13 @@ def _has_custom_commands(server: str) -> bool:
     """Return whether the unit may use another configuration, or do more in a reload."""
     units = [directory / f"{server}.service" for directory in UNIT_DIRS]
     drop_ins = [Path(f"{unit}.d") for unit in units]
-    files = [unit for unit in units if unit.exists()]
-    files += (file for directory in drop_ins if directory.exists() for file in directory.iterdir())
+    files = [unit for unit in units if path_checks.exists(unit)]
+    files += (
+        file
+        for directory in drop_ins
+        if path_checks.exists(directory)
+        for file in directory.iterdir()
+    )
     return any("Exec" in _read(file) for file in files)
 
 
@@ -66,6 +72,6 @@ def _read_with_includes(main: Path) -> str:
 
 
 def _read(path: Path) -> str:
-    if not path.is_file() or path.stat().st_size > FILE_BYTES_MAX:
+    if not path_checks.is_file(path) or path.stat().st_size > FILE_BYTES_MAX:
         raise ValueError(f"{path} is not a configuration file")
     return _COMMENT.sub("", path.read_text(encoding="utf-8", errors="replace"))

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import msgspec
 
+from broker.common import path_checks
 from broker.common.clock import boottime_ms
 from broker.common.deploy import reader_process
 from broker.common.deploy.messages import DeployRequest, DeployResult
@@ -54,7 +55,7 @@ def send(
 
 def describe_if_stopped(address: str) -> str:
     """Return a problem if systemd has removed the socket. Connecting would start a process."""
-    if not address or Path(address).exists():
+    if not address or path_checks.exists(Path(address)):
         return ""
     return (
         "the root helper is stopped, so new certificates and CRLs cannot be deployed; run sudo "

@@ -13,6 +13,7 @@ from typing import override
 
 from msgspec.structs import replace
 
+from broker.common import path_checks
 from broker.common.clock import wall_clock_s
 from broker.common.deploy import commands
 from broker.common.deploy.files import list_names
@@ -251,7 +252,7 @@ class ServiceHooks(HookSet):
         is_deployment = event in DIRECTORY_EVENTS
         is_new = not self.has_had_trust_files()
         # An earlier release may have taken the `cert add`, and left no record.
-        is_first = event == "issued" and is_new and not self._loaded.path.exists()
+        is_first = event == "issued" and is_new and not path_checks.exists(self._loaded.path)
         is_adding = is_first or (is_deployment and self._loaded.read().is_adding)
         request = DeployRequest(
             self._config.label, files, reload=True, keep_foreign_ca=is_new, is_adding=is_adding

@@ -5,7 +5,7 @@ from typing import override
 
 from cryptography import x509
 
-from broker.common import errors
+from broker.common import errors, path_checks
 from broker.common.certfiles.key_types import get_key_type
 from broker.common.certfiles.x509_fields import compute_sha256_fingerprint
 from broker.common.clock import wall_clock_s
@@ -150,7 +150,7 @@ class Issuance(CertificateSupplier):
 
     def _withdraw_if_new(self) -> None:
         """Give up, unless the service has had a certificate that it may still depend on."""
-        has_link = self._deployer.store.live_symlink_path.is_symlink()
+        has_link = path_checks.is_symlink(self._deployer.store.live_symlink_path)
         self.is_withdrawn = not has_link and self._deployer.describe_state() is None
 
     def _request(

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from broker.common import errors
+from broker.common import errors, path_checks
 from broker.common.certfiles.x509_fields import PARSE_ERRORS
 from broker.common.clock import boottime_ms, wall_clock_s
 from broker.common.deploy.service import (
@@ -333,7 +333,7 @@ class ServiceRenewer:
         return has_certificate or self._hooks.needs_only_copies()
 
     def _is_configured(self) -> bool:
-        return self._config_file.exists()
+        return path_checks.exists(self._config_file)
 
     def _write_status(self, record: DeploymentHealth | None) -> bool:
         """Save the status if it has changed, and return whether the report has."""

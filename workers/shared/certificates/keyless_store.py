@@ -9,6 +9,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec.structs import replace
 
+from broker.common import path_checks
 from broker.common.deploy.source_certificate import list_covered
 from workers.shared.certificates import versions
 from workers.shared.certificates.store import VERSIONS_MIN, CertificateStore, InstallResult
@@ -51,7 +52,7 @@ class KeylessStore(CertificateStore):
     def list_versions(self) -> list[versions.LiveCertificate]:
         """Return the usable versions, oldest first."""
         usable = filter(None, map(self.version, self.list_version_names()))
-        return [version for version in usable if version.fullchain.is_file()]
+        return [version for version in usable if path_checks.is_file(version.fullchain)]
 
     def list_replaced_chains(self) -> set[str]:
         """Return the `compute_chain_id` of each other stored chain of the live certificate."""

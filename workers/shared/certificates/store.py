@@ -27,6 +27,7 @@ import msgspec
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from broker.common import path_checks
 from broker.common.certfiles.key_types import get_key_type
 from broker.common.certfiles.x509_fields import format_serial, get_sans
 from broker.common.clock import wall_clock_s
@@ -451,7 +452,7 @@ class CertificateStore:
                 self._remove_directory(self.pending)
 
     def _remove_directory(self, path: Path) -> None:
-        if path.exists():
+        if path_checks.exists(path):
             trash = self.directory / ".doomed"
             shutil.rmtree(trash, ignore_errors=True)
             path.rename(trash)

@@ -9,13 +9,16 @@ from typing import Any
 from supervisor.medusa.asyncore_25 import ExitNow
 from supervisor.supervisord import Supervisor
 
+from broker.common import path_checks
 from broker.common.runtime.paths import Paths
 from broker.wire.processes.watchdog import KEY_HOLDER_GROUPS
 
 
 def list_unneeded(paths: Paths) -> tuple[str, ...]:
     """Return the groups that this node does not need at its start."""
-    is_plain_member = paths.membership.exists() and not paths.authority.exists()
+    is_plain_member = path_checks.exists(paths.membership) and not path_checks.exists(
+        paths.authority
+    )
     return KEY_HOLDER_GROUPS if is_plain_member else ()
 
 

@@ -22,6 +22,7 @@ import msgspec
 from msgspec.structs import replace
 
 from broker.client import BrokerClient
+from broker.common import path_checks
 from broker.common.clock import boottime_ms, wall_clock_s
 from broker.common.errors import DeadlineError, InternalError, MeshError
 from broker.common.runtime.exit_codes import Exit
@@ -258,7 +259,7 @@ class TimerMemberRun:
             pid = self._start(module, ONCE)
             while (status := self._wait(pid, CHECK_INTERVAL_MS)) is None:
                 self._raise_if_broker_exited_or_timed_out(module)
-                if self._api_request.exists():
+                if path_checks.exists(self._api_request):
                     self._start_console_once()
         if status == Exit.OK:
             return ""

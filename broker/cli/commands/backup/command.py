@@ -25,6 +25,7 @@ from broker.cli.terminal import prompt
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.truststore.download import parse_pin
 from broker.cli.user_files import expand_user_path, stage_output_in_data_dir
+from broker.common import path_checks
 from broker.common.clock import boottime_ms, wall_clock_s
 from broker.common.display.formatting import format_count, format_rfc3339, group_digits
 from broker.common.errors import BusyError, ConflictError, UnavailableError
@@ -179,7 +180,7 @@ def _fetch_backups(ctx: CLIContext) -> BackupListView:
 
 
 def _is_member(ctx: CLIContext) -> bool:
-    return ctx.paths.membership.exists() and not ctx.paths.authority.exists()
+    return path_checks.exists(ctx.paths.membership) and not path_checks.exists(ctx.paths.authority)
 
 
 def _describe_kit(kit_id: str, current: str) -> str:

@@ -17,6 +17,7 @@ from broker.cli.node.home import HEADER, NodeHome, SettingValues, prepare_node_h
 from broker.cli.node.options import NodeOptions, build_default_node_settings
 from broker.cli.node.settings_file import add_toml_key, parse_toml, remove_toml_key
 from broker.cli.user_files import copy_if_unreadable_by_node_user
+from broker.common import path_checks
 from broker.common.clock import wall_clock_s
 from broker.common.display import root_key, thresholds
 from broker.common.display.formatting import format_count
@@ -185,7 +186,7 @@ def prepare_node_home_for_restore(
     """
     file = home / SETTINGS_FILE
     overrides = {**_keep_ports(options, settings).requested_settings(), ("node", "name"): host}
-    is_new_file = not file.exists()
+    is_new_file = not path_checks.exists(file)
     defaults: SettingValues = {}
     if is_new_file:
         text = _adapt_restored_settings_to_this_host(settings, overrides)

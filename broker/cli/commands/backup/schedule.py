@@ -7,6 +7,7 @@ from broker.cli.context import CLIContext
 from broker.cli.node import shared_settings
 from broker.cli.options import DURATION, CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.json_output import to_json_value
+from broker.common import path_checks
 from broker.common.duration import Duration, format_duration_exact
 
 
@@ -45,7 +46,7 @@ def schedule(
         ctx.screen.print_json("backup-schedule", to_json_value(result))
         return
     scope = outcome.scope if outcome else "on this host"
-    if not ctx.paths.authority.exists():
+    if not path_checks.exists(ctx.paths.authority):
         ctx.screen.line("this host makes no backups, because it is not a key holder")
     elif backup.every.ms:
         interval = format_duration_exact(backup.every.ms)

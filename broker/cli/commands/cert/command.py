@@ -19,7 +19,7 @@ from broker.cli.terminal.exit_status import print_error_and_get_exit_status
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.cli.terminal.progress import show_progress
-from broker.common import errors
+from broker.common import errors, path_checks
 from broker.common.clock import boottime_ms, wall_clock_s
 from broker.common.display.formatting import format_rfc3339, short_serial
 from broker.common.duration import Duration, format_due_in, format_time_left
@@ -335,7 +335,7 @@ def _parse_host_port(text: str) -> tuple[str, int]:
 def _read_live_certificate(ctx: CLIContext, host: str) -> certificates.LeafSummary:
     directory = ctx.paths.certificates
     file = directory / host / "live" / "cert.pem"
-    if Path(host).name != host or not file.exists():
+    if Path(host).name != host or not path_checks.exists(file):
         raise errors.NoMeshError(f"no certificate for {host} in {directory}")
     return certificates.read_leaf_summary(file)
 
@@ -387,11 +387,13 @@ def _read_certificate(source: str) -> certificates.LeafSummary:
 
 def _find_due_time(ctx: CLIContext, leaf: certificates.LeafSummary) -> int:
     """Return the broker's plan for this certificate, or else an estimate from the policy."""
-    policy = (ctx.settings if ctx.settings_file.exists() else Settings()).policy
+    policy = (ctx.settings if path_checks.exists(ctx.settings_file) else Settings()).policy
     fraction = policy.renew_at
     lifetime_s = _read_own_lifetime_s(ctx) or policy.leaf_lifetime.s
     with suppress(errors.MeshError):
-        if not ctx.paths.timer.exists():  # asking would start a timer member, which then renews
+        if not path_checks.exists(
+            ctx.paths.timer
+        ):  # asking would start a timer member, which then renews
             api = ctx.create_api_client()
             view = api.get(CERTIFICATE_ROUTE, CertificateView)
             if view.renew_at is not None and view.serial.lstrip("0") == leaf.serial:
@@ -436,7 +438,7 @@ def get_live_certificate_dir(ctx: CLIContext) -> Path:
     except errors.MalformedMessageError as error:
         raise errors.MalformedMessageError(f"{paths.membership}: {error.detail}") from None
     live = paths.certificates / membership.host / "live"
-    if not live.exists():
+    if not path_checks.exists(live):
         raise errors.NoMeshError(
             f"{membership.host} has no certificate yet",
             hint=f"run {ctx.format_command('up')}, then wait for the certificate",

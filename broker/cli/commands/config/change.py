@@ -18,6 +18,7 @@ from broker.cli.node.settings_change import (
 from broker.cli.node.settings_file import format_toml_value, parse_toml, read_settings_text
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.service import backup_directory
+from broker.common import path_checks
 from broker.common.errors import ConflictError, SettingsError
 from broker.common.host import openssh
 from broker.common.settings import shared
@@ -139,7 +140,7 @@ def _reject_settings_managed_by_other_commands(
     Editing the file would not change what the mesh or the ledger has already recorded.
     """
     try:
-        if not ctx.paths.membership.exists():
+        if not path_checks.exists(ctx.paths.membership):
             return
     except SettingsError:
         return  # the file is invalid, and this command may repair it

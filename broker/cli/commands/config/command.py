@@ -15,6 +15,7 @@ from broker.cli.node import settings_file
 from broker.cli.node.home import SettingValues, parse_setting_options
 from broker.cli.node.reload_plan import check_listen_addresses_well_formed
 from broker.cli.options import CommandGroup, pass_session
+from broker.common import path_checks
 from broker.common.duration import Duration, format_duration_exact
 from broker.common.errors import ConflictError, SettingsError
 from broker.common.runtime.files import ensure_private_directory, write_atomic
@@ -184,7 +185,7 @@ def validate(ctx: CLIContext, *, trial: tuple[str, ...]) -> None:
 def path(ctx: CLIContext) -> None:
     """Print the path of the settings file."""
     if ctx.json:
-        exists = ctx.settings_file.exists()
+        exists = path_checks.exists(ctx.settings_file)
         ctx.screen.print_json("config-path", {"file": str(ctx.settings_file), "exists": exists})
     else:
         ctx.screen.line(str(ctx.settings_file))
@@ -202,11 +203,11 @@ def init_(ctx: CLIContext, *, dry_run: bool) -> None:
     file = ctx.settings_file
     text = settings_file.render_settings_template()
     is_unchanged = (
-        file.exists()
+        path_checks.exists(file)
         and file.stat().st_size == len(text.encode())
         and file.read_bytes() == text.encode()
     )
-    if file.exists() and not is_unchanged and not dry_run:
+    if path_checks.exists(file) and not is_unchanged and not dry_run:
         raise ConflictError(
             f"{file} already exists and differs from the template",
             hint=f"to print the template instead: {ctx.format_command('config init --dry-run')}",

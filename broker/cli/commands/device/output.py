@@ -9,6 +9,7 @@ import click
 from broker.cli import user_files
 from broker.cli.context import CLIContext
 from broker.cli.file_extensions import FORMATS, get_extension, require_format_fits
+from broker.common import path_checks
 from broker.common.certfiles.output_file import OutputFile, OutputFormat
 from broker.common.errors import ConflictError, StorageError
 from broker.common.runtime.files import create_and_fsync_file
@@ -104,7 +105,7 @@ def resolve_output_paths(output: str, label: str, suffixes: Sequence[str]) -> tu
                     f"{path} already exists and was not overwritten",
                     hint="choose another file with -o, or move the existing file",
                 )
-            if not path.parent.is_dir():
+            if not path_checks.is_dir(path.parent):
                 raise StorageError(f"directory {path.parent} does not exist")
     return paths
 

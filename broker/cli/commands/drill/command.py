@@ -21,6 +21,7 @@ from broker.cli.options import CommandGroup, pass_session
 from broker.cli.terminal import check_output
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.prompt import read_recovery_kit
+from broker.common import path_checks
 from broker.common.clock import wall_clock_s
 from broker.common.display import survival
 from broker.common.duration import format_duration
@@ -272,7 +273,7 @@ def _build_primary_loss_drill_json(
 
 def require_mesh_membership(ctx: CLIContext) -> None:
     """Raise NoMeshError unless this node is part of a mesh."""
-    if not ctx.paths.membership.exists():
+    if not path_checks.exists(ctx.paths.membership):
         raise NoMeshError(
             f"the node in {ctx.home} is not part of a mesh",
             hint=f"{ctx.format_command('init NAME')} or {ctx.format_command('join INVITE')}",

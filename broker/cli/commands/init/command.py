@@ -48,6 +48,7 @@ from broker.cli.terminal.arguments import HOST
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.prompt import ask_text, read_secret_from_file_or_stdin
 from broker.cli.user_files import check_new_file_can_be_created
+from broker.common import path_checks
 from broker.common.clock import wall_clock_s
 from broker.common.display.wordlist import generate_passphrase
 from broker.common.errors import MeshError, MeshExistsError
@@ -171,7 +172,7 @@ def init(ctx: CLIContext, /, **options: Any) -> int:
         return Exit.OK
     check_not_enrolled(ctx.home)
     guard.require_disabled(ctx)
-    if not ctx.settings_file.exists():
+    if not path_checks.exists(ctx.settings_file):
         reject_container_id_as_node_name(node.requested_settings())
     kit = check_new_file_can_be_created(options["kit"], "kit") if options["kit"] else None
     csr_path = check_csr_file_can_be_created(options["request"])
@@ -268,7 +269,7 @@ def _choose_default_node_name(ctx: CLIContext, node: NodeOptions, *, may_ask: bo
     machine = derive_node_name_from_hostname()
     if machine != LOCALHOST or not may_ask or not ctx.is_interactive or ctx.yes:
         return machine
-    is_in_file = ctx.settings_file.exists() and bool(ctx.settings.node.name)
+    is_in_file = path_checks.exists(ctx.settings_file) and bool(ctx.settings.node.name)
     if is_in_file or ("node", "name") in node.requested_settings():
         return machine
     question = f"Name of this host in the mesh (its hostname is only {machine})"

@@ -42,7 +42,7 @@ from broker.cli.service.control import reject_accidental_user_node
 from broker.cli.ssh import guard
 from broker.cli.terminal import prompt, user_input
 from broker.cli.terminal.polling import poll_until_result_or_timeout
-from broker.common import errors
+from broker.common import errors, path_checks
 from broker.common.clock import boottime_ms
 from broker.common.display import rejoin_hint
 from broker.common.display.formatting import format_count, format_rfc3339, group_digits
@@ -125,7 +125,7 @@ def join(ctx: CLIContext, /, **options: Any) -> int:
     if (membership := _find_existing_membership(ctx, node, options)) is not None:
         _warn_if_membership_is_unverified(ctx)
         return _report_join_result(ctx, _build_already_joined_result(membership))
-    is_member = options["again"] and ctx.paths.membership.exists()
+    is_member = options["again"] and path_checks.exists(ctx.paths.membership)
     if not is_member:
         check_not_enrolled(ctx.home)
     params, host = _build_join_params(ctx, options)
@@ -135,7 +135,7 @@ def join(ctx: CLIContext, /, **options: Any) -> int:
         host = _choose_name_for_pattern(node, host)
         node = msgspec.structs.replace(node, node_name=host)
     settings = node.requested_settings()
-    if not host and not ctx.settings_file.exists():
+    if not host and not path_checks.exists(ctx.settings_file):
         reject_container_id_as_node_name(settings)
     if host and node.node_name and node.node_name != host:
         raise errors.NameNotAllowedError(
@@ -170,7 +170,11 @@ def join(ctx: CLIContext, /, **options: Any) -> int:
 
 def _read_piped_invite(ctx: CLIContext, invite_args: tuple[str, ...]) -> tuple[str, ...]:
     """Read an invite from stdin early, to compare it with this node's existing membership."""
-    if invite_args != (user_input.STDIN,) or not ctx.settings_file.exists() or sys.stdin.isatty():
+    if (
+        invite_args != (user_input.STDIN,)
+        or not path_checks.exists(ctx.settings_file)
+        or sys.stdin.isatty()
+    ):
         return invite_args
     ticket = _read_invite_from_stdin()
     return (encode_invite(ticket) if ticket else "",)
@@ -230,7 +234,7 @@ def _find_membership_for_reusable_invite(
     Raises:
         MeshExistsError: The node belongs to the mesh under another name, and `again` is not set.
     """
-    if not ctx.settings_file.exists() or not ctx.paths.membership.exists():
+    if not path_checks.exists(ctx.settings_file) or not path_checks.exists(ctx.paths.membership):
         return None
     current = load_own_membership(ctx)
     name = _get_own_name(node)
@@ -283,7 +287,7 @@ def _find_existing_membership(
     if not leaves_first or ticket is None:
         return membership
     # Honor --again, unless the invite is the used one: the host would leave and fail to rejoin.
-    current = load_own_membership(ctx) if ctx.paths.membership.exists() else None
+    current = load_own_membership(ctx) if path_checks.exists(ctx.paths.membership) else None
     if current is None or not idempotency.was_joined_with_invite(current, ticket):
         return None
     if membership is None:
@@ -296,7 +300,7 @@ def _find_existing_membership(
 
 def _warn_if_membership_is_unverified(ctx: CLIContext) -> None:
     if not idempotency.is_node_answering(ctx):
-        start = ctx.format_command("sync" if ctx.paths.timer.exists() else "up")
+        start = ctx.format_command("sync" if path_checks.exists(ctx.paths.timer) else "up")
         ctx.screen.warn(
             ProblemCode.NODE_MEMBERSHIP_UNVERIFIED,
             "this node is not running, so join did not check whether it was revoked; to find out: "

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import msgspec
 
+from broker.common import path_checks
 from broker.common.errors import ConflictError, MalformedMessageError, StorageError
 from broker.common.runtime import locks
 from broker.common.runtime.files import ensure_private_directory, fsync_directory, write_atomic
@@ -103,7 +104,7 @@ def delete_keys_and_archive_node_state(paths: Paths, marker: LeaveInProgressMark
             _delete_private_keys(paths.certificates)
             paths.shared_settings.unlink(missing_ok=True)
             paths.shared_secrets.unlink(missing_ok=True)
-            if paths.authority.exists():
+            if path_checks.exists(paths.authority):
                 _delete_unlock_credentials(paths.ca_unlock_secret_file.parent)
             ensure_private_directory(archive_dir)
             matches = [*paths.data.glob(LEDGER_BACKUP_GLOB), *paths.data.glob(INACTIVE_CA_GLOB)]
@@ -131,7 +132,7 @@ def _delete_unlock_credentials(credentials: Path) -> None:
     """Delete the auto-unlock credentials. The passphrase and recovery kit still unlock the key."""
     for path in credentials.glob("*"):
         path.unlink()
-    if credentials.exists():
+    if path_checks.exists(credentials):
         fsync_directory(credentials)
 
 

@@ -19,7 +19,7 @@ from broker.cli.context import CLIContext
 from broker.cli.node import local_names, subprocesses
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.ssh import guard
-from broker.common import errors
+from broker.common import errors, path_checks
 from broker.common.clock import wall_clock_s
 from broker.common.deploy.service import list_configs
 from broker.common.host.service_files import SERVICES_DIR
@@ -70,7 +70,7 @@ def leave(ctx: CLIContext, *, force: bool) -> int:
             ctx.screen.warn(ProblemCode.CHECK_DISABLED, text)
         ctx.confirm(question)
         # If the CA key is still here, the node was already removed, so skip the notification.
-        notified = not ctx.paths.authority.exists() and _notify_ca_of_leave(
+        notified = not path_checks.exists(ctx.paths.authority) and _notify_ca_of_leave(
             ctx, membership, force=force
         )
         marker = leave_cleanup.write_leave_marker(
@@ -95,7 +95,7 @@ def leave_without_notifying_ca(ctx: CLIContext, *, keeps_services: bool) -> None
     stop_node(ctx)
     if not keeps_services:
         destination.release_all(ctx)
-    has_ca_key = ctx.paths.authority.exists()
+    has_ca_key = path_checks.exists(ctx.paths.authority)
     archive_dir = leave_cleanup.delete_keys_and_archive_node_state(ctx.paths, marker)
     ctx.screen.print_note(
         f"deleted the old private key; the remaining state is archived in {archive_dir}"
@@ -135,7 +135,7 @@ def require_no_ca_key(ctx: CLIContext, membership: Membership) -> None:
     A node that was removed from the mesh may leave, because the mesh no longer uses its copy of the
     key.
     """
-    if not ctx.paths.authority.exists():
+    if not path_checks.exists(ctx.paths.authority):
         return
     try:
         node = ctx.create_api_client().call(GetNode())

@@ -5,6 +5,7 @@ import click
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.json_output import to_json_value
+from broker.common import path_checks
 from broker.common.display import reporters as text
 from broker.common.errors import MeshError
 from broker.wire.journal.records.settings import ReportersMode
@@ -67,7 +68,7 @@ def announce_target(ctx: CLIContext, kind: str, *, is_running: bool, is_shared: 
     view = fetch_view(ctx) if is_running else None
     share = f"to give it to other hosts: {ctx.format_command(f'config share {kind}')}"
     if view is None:
-        if not is_running and ctx.paths.authority.exists():
+        if not is_running and path_checks.exists(ctx.paths.authority):
             ctx.screen.print_note(
                 "only this host has the target, so it is not told if this host fails; once the "
                 f"node is running, {share}"

@@ -17,6 +17,7 @@ from broker.cli.node import shared_files, shared_settings
 from broker.cli.node.settings_change import change_settings
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.prompt import ask_secret, read_secret_from_file_or_stdin
+from broker.common import path_checks
 from broker.common.errors import CALockedError, ConflictError, MeshError, StorageError
 from broker.common.runtime.files import write_atomic
 from broker.common.runtime.secret_file import SECRET_BYTES_MIN
@@ -279,7 +280,7 @@ def _read_secret(ctx: CLIContext, target: NotifyTarget, source: str | None) -> b
 @contextlib.contextmanager
 def _replace_files(ctx: CLIContext, files: Mapping[Path, bytes | None]) -> Iterator[bool]:
     """Write or delete files, and undo that if the block fails. Yield whether any has changed."""
-    previous = {path: path.read_bytes() if path.exists() else None for path in files}
+    previous = {path: path.read_bytes() if path_checks.exists(path) else None for path in files}
     try:
         _write_files(ctx, files)
         yield previous != files

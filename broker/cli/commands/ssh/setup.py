@@ -13,6 +13,7 @@ from broker.cli.node.confirm_mesh_destruction import load_own_membership
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.ssh import config, inputs, plan, revoked_keys, server
 from broker.cli.ssh.install import as_root, get_node_uid, install, uninstall, wait_for_report
+from broker.common import path_checks
 from broker.common.errors import ConflictError
 from broker.common.host import openssh, sshd
 from broker.common.host.openssh import SSHSetup
@@ -98,7 +99,7 @@ def _get_earlier_host_key(previous: SSHSetup) -> str:
     if previous.server is None:
         return "" if sshd.find() else server.NO_HOST_KEY
     file = previous.server.host_key
-    return server.NO_HOST_KEY if not file else file if Path(file).exists() else ""
+    return server.NO_HOST_KEY if not file else file if path_checks.exists(Path(file)) else ""
 
 
 def _confirm(ctx: CLIContext, planned: plan.SSHSetupPlan, *, dry_run: bool) -> None:
@@ -126,7 +127,7 @@ def _changes_setup(planned: plan.SSHSetupPlan, previous: SSHSetup | None) -> boo
         return True
     files = config.render_ssh_config_files(setup, planned.known_hosts_files)
     return (setup.allow, setup.anchors) != (previous.allow, previous.anchors) or any(
-        text != (path.read_text(errors="replace") if path.exists() else None)
+        text != (path.read_text(errors="replace") if path_checks.exists(path) else None)
         for path, text in files.items()
     )
 

@@ -25,6 +25,7 @@ from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.service import check_firewall, check_socket, control
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout
+from broker.common import path_checks
 from broker.common.display import proxy_configs
 from broker.common.errors import ConflictError, MeshError
 from broker.common.host import listeners
@@ -265,7 +266,7 @@ def _change_settings(
 
 
 def _choose_settings(ctx: CLIContext, listen: str | None, site: str) -> dict[str, object]:
-    if ctx.paths.timer.exists():
+    if path_checks.exists(ctx.paths.timer):
         raise ConflictError(
             "this node runs from a timer, so it cannot answer a proxy",
             hint="run this command on a host that is always up",

@@ -14,6 +14,7 @@ from broker.cli.truststore.anchor import TrustAnchor, load_node_trust_anchors
 from broker.cli.truststore.base import RootTrustState, TrustStore, UnavailableStore
 from broker.cli.truststore.discovery import STORE_KINDS, find_trust_stores
 from broker.cli.truststore.nss import NSSStore
+from broker.common import path_checks
 from broker.common.display.formatting import group_digits
 from broker.common.errors import MeshError, NoMeshError, NotFoundError
 from broker.common.runtime.exit_codes import Exit
@@ -218,7 +219,11 @@ def _find_anchors_to_remove(
     """Look in the stores themselves, because the CA and the node may both be gone."""
     from broker.cli.truststore.download import parse_pin  # noqa: PLC0415 (slow import)
 
-    if not pin and ctx.settings_file.exists() and ctx.paths.membership.exists():
+    if (
+        not pin
+        and path_checks.exists(ctx.settings_file)
+        and path_checks.exists(ctx.paths.membership)
+    ):
         return _load_trust_anchors(ctx, url, pin)
     stores = find_trust_stores(names)
     installed = dict.fromkeys(anchor for store in stores for anchor in store.list_anchors())
@@ -254,7 +259,7 @@ def _load_trust_anchors(ctx: CLIContext, url: str, pin: str) -> tuple[TrustAncho
         from broker.cli.truststore.download import download_trust_anchor  # noqa: PLC0415 (slow import)
 
         return (download_trust_anchor(url, pin, ctx.get_timeout_ms_or_default()),)
-    if not ctx.settings_file.exists():
+    if not path_checks.exists(ctx.settings_file):
         raise NoMeshError(
             f"there is no certmesh node in {ctx.home}",
             hint="pass the correct --home, or add --url URL --pin HEX; to see both, on a host of "

@@ -12,6 +12,7 @@ from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal import qr_code
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.cli.truststore.anchor import load_node_trust_anchors
+from broker.common import path_checks
 from broker.common.certfiles.root_formats import RootFingerprints, compute_root_fingerprints
 from broker.common.display.formatting import group_digits
 from broker.common.errors import ConflictError, MeshError
@@ -86,7 +87,7 @@ def _change_settings(
 ) -> shared_settings.SharedSettingsChange:
     if enable is None and not port:
         return shared_settings.SharedSettingsChange(changed=False, is_running=False)
-    if (enable or port) and ctx.paths.timer.exists():
+    if (enable or port) and path_checks.exists(ctx.paths.timer):
         raise ConflictError(
             "this node runs from a timer, so it cannot serve the page",
             hint="run this command on a host that is always up",
@@ -119,7 +120,7 @@ def _print_summary(
     if named != url:
         rows.append(("without DNS", url))
     rows += [(f"also on {host}", other_url) for host, other_url in other_urls.items()]
-    if url and ctx.settings.ocsp.enabled and ctx.paths.authority.exists():
+    if url and ctx.settings.ocsp.enabled and path_checks.exists(ctx.paths.authority):
         rows.append(("OCSP", f"{url}ocsp"))
     for label, each in (("", root), *(("other root ", other) for other in others)):
         rows.append((f"{label}SHA-256", group_digits(each.sha256)))

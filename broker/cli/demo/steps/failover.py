@@ -16,6 +16,7 @@ from broker.cli.demo.checks import StepError, fail_step_unless, poll_until
 from broker.cli.demo.context import DemoContext
 from broker.cli.demo.node import DemoNode, find_json_value
 from broker.cli.demo.steps.serve import OK, call_sample_service, start_sample_service
+from broker.common import path_checks
 from broker.common.clock import boottime_ms
 from broker.common.display.formatting import short_serial
 from broker.wire.hosts.renewal import RekeyCSRRequestBody
@@ -69,7 +70,7 @@ def _find_ready_standby(primary: DemoNode, host: str) -> dict[str, object] | Non
 def _check_ca_key_encrypted_on_disk(directory: Path) -> None:
     """Check that the standby stores the CA key encrypted, with mode 0600."""
     sealed = directory / "keys.sealed"
-    fail_step_unless(sealed.exists(), f"{sealed} is missing")
+    fail_step_unless(path_checks.exists(sealed), f"{sealed} is missing")
     mode = stat.S_IMODE(sealed.stat().st_mode)
     fail_step_unless(mode == PRIVATE_MODE, f"{sealed} has mode {mode:o}, not 600")
     for path in directory.iterdir():

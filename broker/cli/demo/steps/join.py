@@ -17,6 +17,7 @@ from broker.cli.demo.context import DemoContext
 from broker.cli.demo.node import ENROLL_PORT, CommandResult, DemoNode, find_json_value
 from broker.cli.demo.tls import read_live_certificate_serial
 from broker.cli.demo.workdir import create_node_home
+from broker.common import path_checks
 from broker.common.clock import wall_clock_s
 from broker.common.display.formatting import short_serial
 from broker.common.runtime.exit_codes import Exit
@@ -80,7 +81,7 @@ def _create_unenrolled_node(ctx: DemoContext, name: str) -> DemoNode:
     """Create a fourth, unenrolled node named `name` for joins that must fail."""
     node = DemoNode(name, "127.0.0.3", ctx.home / "stranger", dict(ctx.node_c.settings))
     node.settings["node.name"] = name
-    if node.home.exists():
+    if path_checks.exists(node.home):
         shutil.rmtree(node.home)
     create_node_home(node)
     return node
@@ -92,7 +93,7 @@ def wait_until_member(node: DemoNode) -> None:
     def is_member() -> bool:
         result = node.run("status")
         role = find_json_value(find_json_value(result.body, "node"), "role")
-        return role == "member" and (node.live_certificate_dir / "cert.pem").exists()
+        return role == "member" and path_checks.exists(node.live_certificate_dir / "cert.pem")
 
     poll_until(
         f"{node.name} to become a member",
@@ -115,7 +116,9 @@ def _check_private_key_not_leaked(primary: DemoNode, member: DemoNode) -> None:
     public = key.public_key().public_bytes(
         serialization.Encoding.X962, serialization.PublicFormat.UncompressedPoint
     )
-    file_contents = [path.read_bytes() for path in primary.home.rglob("*") if path.is_file()]
+    file_contents = [
+        path.read_bytes() for path in primary.home.rglob("*") if path_checks.is_file(path)
+    ]
     fail_step_unless(
         not any(secret in content or pem.splitlines()[1] in content for content in file_contents),
         f"the private key of {member.name} was found on {primary.name}",

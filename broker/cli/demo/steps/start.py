@@ -12,6 +12,7 @@ from broker.cli.demo.checks import StepError, fail_step_unless, poll_until
 from broker.cli.demo.context import DemoContext
 from broker.cli.demo.node import MESH, DemoNode, find_json_value, run_program
 from broker.cli.demo.workdir import build_setting_arguments, create_node_home
+from broker.common import path_checks
 from broker.common.clock import boottime_ms
 from broker.common.display.formatting import group_digits
 from broker.common.display.wordlist import generate_passphrase
@@ -109,7 +110,7 @@ def _check_ca_constraints(root: x509.Certificate, issuing: x509.Certificate) -> 
 
 def _check_keys_encrypted(directory: Path) -> None:
     """Check that no CA key is stored unencrypted and that all but certificates have mode 0600."""
-    files = [path for path in directory.rglob("*") if path.is_file()]
+    files = [path for path in directory.rglob("*") if path_checks.is_file(path)]
     fail_step_unless(files, f"{directory} is empty")
     for path in files:
         content = path.read_bytes()

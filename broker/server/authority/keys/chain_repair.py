@@ -12,6 +12,7 @@ from pathlib import Path
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from broker.common import path_checks
 from broker.common.certfiles.ca_certificate import get_ca_reissue_number
 from broker.common.errors import MalformedMessageError
 from broker.common.runtime.files import write_atomic
@@ -31,7 +32,7 @@ def restore_damaged_files(paths: Paths, membership: Membership | None) -> None:
     loaded.
     """
     directory = paths.authority
-    if membership is None or not (directory / KEYS_FILE).exists():
+    if membership is None or not path_checks.exists(directory / KEYS_FILE):
         return
     root = _read_certificate_file(directory / ROOT_FILE)
     issuing = _read_certificate_file(directory / ISSUING_FILE)

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from broker.common import path_checks
 from broker.common.errors import ConflictError, LedgerDamagedError, StorageError
 from broker.common.runtime.files import fsync_directory
 from broker.server.authority.keys.vault import (
@@ -113,9 +114,9 @@ def delete_inactive_ca_and_keys(directory: Path, pin: str) -> None:
     path = get_inactive_ca_directory(directory, pin)
     trash = path.with_name(f"{path.name}.{TRASH_SUFFIX}")
     try:
-        if trash.exists():
+        if path_checks.exists(trash):
             shutil.rmtree(trash)
-        if not path.exists():
+        if not path_checks.exists(path):
             return
         # Rename durably before deleting, so that a partly deleted directory is never mistaken for a
         # CA.

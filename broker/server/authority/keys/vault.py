@@ -24,7 +24,7 @@ import msgspec
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from broker.common import errors
+from broker.common import errors, path_checks
 from broker.common.runtime.files import (
     create_and_fsync_file,
     ensure_private_directory,
@@ -220,7 +220,7 @@ def read_key_slot_secret(path: Path) -> bytes | None:
     Raises:
         LedgerDamagedError: The file is unreadable or has the wrong size, owner or permissions.
     """
-    if not path.exists():
+    if not path_checks.exists(path):
         return None
     secret = _read_private_file(path)
     if len(secret) != CREDENTIAL_BYTES:
@@ -282,7 +282,7 @@ def _rename_into_place(staged: Path, directory: Path) -> None:
 def _remove_durably(leftover: Path) -> None:
     # Make the deletion durable before any rename, so that an old vault cannot reappear after a
     # power failure.
-    if leftover.exists():
+    if path_checks.exists(leftover):
         shutil.rmtree(leftover)
         fsync_directory(leftover.parent)
 

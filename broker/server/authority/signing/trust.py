@@ -13,6 +13,7 @@ from functools import partial
 import msgspec
 from msgspec.structs import replace
 
+from broker.common import path_checks
 from broker.common.certfiles.ca_certificate import is_later_reissue_of_same_ca_key
 from broker.common.errors import MeshError, NoMeshError, StorageError
 from broker.common.runtime.log_events import EventName
@@ -173,7 +174,7 @@ def schedule_renewal_if_chain_outdated(authority: AuthorityState, now: UnixSecon
     is_retry = state.due_at is not None and state.target_pins == trusted
     spread_s = 0
     # A timer member's run would end before the delay does, and its runs are spread out already.
-    if node.role not in {"primary", "standby"} and not node.paths.timer.exists():
+    if node.role not in {"primary", "standby"} and not path_checks.exists(node.paths.timer):
         interval_ms = authority.settings.heartbeat.interval.ms
         spread_s = int(
             authority.core.random_fraction() * RENEWAL_SPREAD_HEARTBEATS * interval_ms / 1000

@@ -10,6 +10,7 @@ import shutil
 from collections.abc import Collection
 from pathlib import Path
 
+from broker.common import path_checks
 from broker.common.errors import BackupRejectedError, MeshError, StorageError
 from broker.common.runtime import files
 from broker.common.text import TEXT_LENGTH_MAX
@@ -32,7 +33,7 @@ def list_files(directory: Path) -> Listing:
     found = set()
     with contextlib.suppress(OSError), os.scandir(directory) as entries:
         for entry in entries:
-            if entry.name.endswith(".cmbackup") and entry.is_file():
+            if entry.name.endswith(".cmbackup") and path_checks.is_file(Path(entry)):
                 status = entry.stat()
                 found.add((Path(entry.path), status.st_size, status.st_mtime_ns))
     return frozenset(found)

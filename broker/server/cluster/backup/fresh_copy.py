@@ -12,7 +12,7 @@ from pathlib import Path
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from broker.common import errors
+from broker.common import errors, path_checks
 from broker.common.clock import boottime_ms
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
@@ -60,7 +60,7 @@ def get_offered(backups: BackupState) -> HeldCopy | None:
     if (copy.kit_id, saved.pin) != (schedule.get_kit_id(backups), mesh.pin):
         return None
     path = Path(copy.path)
-    is_here = path.parent == backups.paths.data / DIRECTORY and path.is_file()
+    is_here = path.parent == backups.paths.data / DIRECTORY and path_checks.is_file(path)
     return copy if is_here and held_copies.is_in_journal(backups.node, copy) else None
 
 

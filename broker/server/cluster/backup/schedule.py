@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from broker.common import errors
+from broker.common import errors, path_checks
 from broker.common.clock import boottime_ms
 from broker.common.display import thresholds
 from broker.common.runtime.log_events import EventName
@@ -457,7 +457,7 @@ def describe_backups(directory: Path, mesh_id: Hex, pin: Hex) -> tuple[backup.Ba
     summaries = (
         describe_backup(path, mesh_id, pin)
         for path in directory.glob(f"*{SUFFIX}")
-        if path.is_file()
+        if path_checks.is_file(path)
     )
     return tuple(sorted(summaries, key=lambda line: (line.created_at, line.name), reverse=True))
 

@@ -9,6 +9,7 @@ from pathlib import Path
 from cryptography import x509
 from cryptography.x509.oid import NameOID
 
+from broker.common import path_checks
 from broker.common.certfiles.x509_fields import PARSE_ERRORS
 from broker.common.runtime import symlink_copies
 from broker.common.runtime.files import fsync_directory
@@ -56,7 +57,7 @@ def _is_issued_to(file: Path, member_id: str) -> bool:
 
 
 def _replace_with_symlink(link: Path, target: Path) -> None:
-    if link.exists() or link.is_symlink():
+    if path_checks.exists(link) or path_checks.is_symlink(link):
         symlink_copies.set_aside(link, target, link.parent)
     link.symlink_to(target.name)
     fsync_directory(link.parent)

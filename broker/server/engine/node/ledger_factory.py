@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from broker.common import path_checks
 from broker.common.errors import (
     ConflictError,
     LedgerDamagedError,
@@ -94,7 +95,7 @@ def _remove_ledger_file(path: Path) -> None:
 def _remove_empty_file(paths: Paths) -> None:
     """Delete a zero-length ledger left by a power failure, on a member, which has no journal."""
     path = paths.ledger
-    if paths.authority.exists() or not path.exists() or path.stat().st_size:
+    if path_checks.exists(paths.authority) or not path_checks.exists(path) or path.stat().st_size:
         return
     _remove_ledger_file(path)
     log(EventName.FILE_MENDED, file=str(path), detail="the file was empty")
@@ -106,7 +107,7 @@ def reject_two_backends(settings: Settings, paths: Paths) -> None:
     This happens after a restore or an interrupted migration. Only the operator knows which is
     newer.
     """
-    if settings.broker.database and paths.ledger.exists():
+    if settings.broker.database and path_checks.exists(paths.ledger):
         raise ConflictError(
             f"broker.database is set, but a ledger also exists in {paths.ledger}",
             hint="to use the file, remove broker.database from certmesh.toml; to use "
@@ -220,7 +221,7 @@ def _check_belongs_to_mesh(ledger: Ledger, paths: Paths) -> None:
 def _load_or_create_node_id(paths: Paths) -> str:
     path = paths.data / NODE_ID_FILE
     try:
-        if not path.exists():
+        if not path_checks.exists(path):
             write_atomic(path, secrets.token_hex(8).encode())
         node_id = path.read_text(encoding="ascii").strip()
     except (OSError, UnicodeDecodeError) as error:
@@ -300,7 +301,7 @@ def _verify_shared_journal(ledger: Ledger, known: JournalHead | None) -> None:
 
 def _get_ledger_file_inode(paths: Paths) -> int:
     """Return the ledger file's inode, or 0 if the ledger is in a database."""
-    return paths.ledger.stat().st_ino if paths.ledger.exists() else 0
+    return paths.ledger.stat().st_ino if path_checks.exists(paths.ledger) else 0
 
 
 def _repair_derived_tables(ledger: Ledger, paths: Paths) -> None:

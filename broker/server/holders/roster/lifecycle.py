@@ -16,7 +16,7 @@ from pathlib import Path
 from cryptography import x509
 from msgspec.structs import replace
 
-from broker.common import errors
+from broker.common import errors, path_checks
 from broker.common.clock import boottime_ms
 from broker.common.runtime.files import fsync_directory
 from broker.common.runtime.log_events import EventName
@@ -149,7 +149,7 @@ def symlink_renamed_certificate_directory(root: Path, old: str, new: str) -> Non
     """
     store = (root / old).resolve()
     link = root / new
-    if not store.is_dir() or link.resolve() == store:
+    if not path_checks.is_dir(store) or link.resolve() == store:
         return
     if os.path.lexists(link):
         link.rename(

@@ -17,6 +17,7 @@ from urllib.parse import quote
 
 import msgspec
 
+from broker.common import path_checks
 from broker.common.errors import LedgerDamagedError, StorageError
 from broker.common.runtime.files import create_empty_file, fsync_directory
 from broker.server.ledger.journal import pages as journal_pages
@@ -113,7 +114,7 @@ class SQLiteJournalArchive:
         last, rows = self._cached_segment
         if rows and rows[0].sequence <= after + 1 <= last:
             return self._cached_segment
-        if not self.path.exists():
+        if not path_checks.exists(self.path):
             raise self._make_unreadable_rows_error(after + 1, until, "the file is missing")
         with self.connect() as connection:
             segment = connection.execute(_NEXT, (after,)).fetchone()
@@ -149,7 +150,7 @@ class SQLiteJournalArchive:
     def connect(self, *, make: bool = False) -> Iterator[sqlite3.Connection]:
         """Yield a connection to the archive, translating errors as `append` documents."""
         try:
-            if make and not self.path.exists():
+            if make and not path_checks.exists(self.path):
                 self._create_file()
             uri = f"file:{quote(os.fsencode(self.path))}?mode=rw"
             with closing(
@@ -196,7 +197,7 @@ def copy_archive(ledger: Path, copy: Path) -> None:
         StorageError: The copy cannot be written.
     """
     live = SQLiteJournalArchive(ledger)
-    if not live.path.exists():
+    if not path_checks.exists(live.path):
         return
     require_space_for_copy(
         live.path.stat().st_size, shutil.disk_usage(copy.parent).free, copy.parent

@@ -7,6 +7,7 @@ from contextlib import closing
 from pathlib import Path
 from urllib.parse import quote
 
+from broker.common import path_checks
 from broker.common.errors import LedgerDamagedError, NoMeshError, StorageError
 from broker.common.runtime.files import create_empty_file
 
@@ -29,9 +30,13 @@ def copy_ledger(live: Path, copy: Path) -> int:
         StorageError: There is not enough free space, or the write failed.
         LedgerDamagedError: The file is not a readable database.
     """
-    if not live.exists():
+    if not path_checks.exists(live):
         raise NoMeshError(f"{live} is missing", hint="certmesh status")
-    size = sum(path.stat().st_size for path in (live, append_suffix(live, "-wal")) if path.exists())
+    size = sum(
+        path.stat().st_size
+        for path in (live, append_suffix(live, "-wal"))
+        if path_checks.exists(path)
+    )
     require_space_for_copy(size, shutil.disk_usage(copy.parent).free, copy.parent)
     create_empty_file(copy)
     try:
@@ -62,7 +67,7 @@ def read_local_value(ledger: Path, key: str) -> bytes:
 
 
 def _open_read_only(ledger: Path) -> sqlite3.Connection:
-    has_wal = append_suffix(ledger, "-wal").exists()
+    has_wal = path_checks.exists(append_suffix(ledger, "-wal"))
     return _open_sqlite_connection(ledger, "mode=ro" if has_wal else "mode=ro&immutable=1")
 
 

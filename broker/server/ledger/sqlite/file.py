@@ -12,6 +12,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from urllib.parse import quote
 
+from broker.common import path_checks
 from broker.common.errors import LOST_NODE_HINT, LedgerDamagedError, MeshError, StorageError
 from broker.common.runtime.files import create_empty_file, fsync_path
 from broker.server.ledger import schema
@@ -156,7 +157,8 @@ def translate_open_error(path: Path, error: sqlite3.Error) -> MeshError:
             hint="free up disk space, or stop the other process that uses the file",
         )
     if get_sqlite_primary_result_code(error) == sqlite3.SQLITE_IOERR or (
-        get_sqlite_primary_result_code(error) == sqlite3.SQLITE_CANTOPEN and path.is_file()
+        get_sqlite_primary_result_code(error) == sqlite3.SQLITE_CANTOPEN
+        and path_checks.is_file(path)
     ):
         # The content may be intact, so the hint must not suggest restoring an older copy.
         return StorageError(f"{path}: {error}", hint=f"check the disk that holds {path.parent}")
@@ -218,7 +220,7 @@ def create_empty_ledger_file(path: Path) -> None:
         StorageError: The file cannot be created.
     """
     wal = path.with_name(path.name + "-wal")
-    if wal.exists() and wal.stat().st_size:
+    if path_checks.exists(wal) and wal.stat().st_size:
         raise LedgerDamagedError(
             f"{path} is missing, but its write-ahead log {wal} exists", hint=LOST_NODE_HINT
         )

@@ -6,6 +6,7 @@ The problem is listed meanwhile, and an alert that is already open stays open.
 
 from collections.abc import Iterable, Iterator
 
+from broker.common import path_checks
 from broker.common.units import UnixSeconds
 from broker.server.engine.core.caller import Moment
 from broker.server.engine.node.state import NodeState
@@ -70,7 +71,7 @@ def _get_due_time_if_renewable(health: HealthState, member_id: str, now: UnixSec
     if not node.is_active_primary:  # it alerts only about itself
         own = node.own_certificate
         # The broker of a timer member starts afresh for each run.
-        if own.state in local_retry.UNDEPLOYED_STATES or health.paths.timer.exists():
+        if own.state in local_retry.UNDEPLOYED_STATES or path_checks.exists(health.paths.timer):
             return None
         return due_renewals.get_own_planned_time(health.renewal, now)
     row = health.ledger.member(member_id)

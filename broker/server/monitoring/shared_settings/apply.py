@@ -9,6 +9,7 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
+from broker.common import path_checks
 from broker.common.errors import MeshError
 from broker.common.runtime import restart_backoff
 from broker.common.runtime.log_events import EventName
@@ -72,7 +73,7 @@ def sync(sharing: SharingState, batch: Batch, now_ms: Millis, *, reread: bool = 
     is_due = reread or bool(sharing.error)
     if is_first or is_due or copy.features != before.features:
         is_due = store.publish(sharing.paths, copy) or is_due
-    if is_due or (is_first and sharing.paths.settings.exists()):
+    if is_due or (is_first and path_checks.exists(sharing.paths.settings)):
         _load_settings(sharing, batch, now_ms, adopt=is_due)
     if is_first:  # the previous broker may have stopped before it had restarted the workers
         sharing.changed |= copy.features.keys() & shared.FEATURES.keys()

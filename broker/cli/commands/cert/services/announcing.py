@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from broker.cli.commands.cert.services.certs import ServiceFiles
 from broker.cli.context import CLIContext
 from broker.cli.node import local_names, supervisord_conf
+from broker.common import path_checks
 from broker.common.clock import boottime_ms, wall_clock_s
 from broker.common.deploy.service import ServiceDescription, list_configs
 from broker.common.display.name_resolution import NameResolution
@@ -43,7 +44,9 @@ def decide(
     kept = [name for name in wanted if name in before]
     config = replace(config, announced=tuple(kept))
     undecided = [name for name in wanted if name not in before]
-    answers = None if ctx.paths.timer.exists() else local_names.ask(ctx.settings, undecided)
+    answers = (
+        None if path_checks.exists(ctx.paths.timer) else local_names.ask(ctx.settings, undecided)
+    )
     free = [] if answers is None else [name for name in undecided if name not in answers]
     if not local_names.is_on_this_host(config, free):
         return replace(config, announced=())
@@ -130,7 +133,7 @@ def confirm(ctx: CLIContext, service: ServiceFiles) -> list[NameResolution]:
 
 
 def _explain_delay(ctx: CLIContext, result: NameResolution, obstacle: str) -> NameResolution:
-    if result.state != "unresolved" or ctx.paths.timer.exists():
+    if result.state != "unresolved" or path_checks.exists(ctx.paths.timer):
         return result
     if not obstacle:
         hint = f"see {ctx.format_command('logs announcer')}"

@@ -17,6 +17,7 @@ from broker.cli.context import CLIContext
 from broker.cli.node.certificates import LeafSummary, read_leaf_summary, read_leaf_use
 from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.terminal.polling import poll_until_result_or_timeout
+from broker.common import path_checks
 from broker.common.clock import wall_clock_s
 from broker.common.deploy.service import (
     COMMAND_LOCK_FILE,
@@ -240,7 +241,7 @@ def _ensure_directory(directory: Path) -> None:
 
     The parent directory's owner is the user that runs renewals.
     """
-    if directory.is_dir():
+    if path_checks.is_dir(directory):
         return
     ensure_private_directory(directory)
     if os.geteuid() == 0:

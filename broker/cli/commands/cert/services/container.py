@@ -14,6 +14,7 @@ from broker.cli.commands.cert.services.presets import Instructions
 from broker.cli.context import CLIContext
 from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.service import root_helper
+from broker.common import path_checks
 from broker.common.deploy import container_lookup, containers, units
 from broker.common.deploy.containers import Container, PublishedPort
 from broker.common.deploy.messages import Destination
@@ -177,7 +178,7 @@ def build_instructions(config: ServiceDescription, container: Container) -> Inst
         else "does not mount the directory. Add it"
     )
     # `z` relabels the directory, which could lock other programs out of one that existed before.
-    mode = "ro,z" if config.created and SELINUX.exists() else "ro"
+    mode = "ro,z" if config.created and path_checks.exists(SELINUX) else "ro"
     volume = json.dumps(
         f"{config.place}:{config.place}:{mode}".replace("$", "$$"), ensure_ascii=False
     )

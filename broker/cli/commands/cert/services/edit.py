@@ -29,6 +29,7 @@ from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.probe_option import NO_PROBE
 from broker.cli.service import hook_problems
+from broker.common import path_checks
 from broker.common.deploy.containers import Container
 from broker.common.deploy.messages import Destination, Source
 from broker.common.deploy.service import ServiceDescription
@@ -222,7 +223,7 @@ def _select_given(options: dict[str, Any], unset: tuple[str, ...]) -> dict[str, 
 
 def _read_config(ctx: CLIContext, service: certs.ServiceFiles) -> ServiceDescription:
     config = service.read_config()
-    if config is None and service.config_file.exists():
+    if config is None and path_checks.exists(service.config_file):
         raise ConflictError(
             f"{service.config_file} is corrupt, so the options of {service.label} are unknown",
             hint=_suggest_repair(ctx, service),

@@ -11,6 +11,7 @@ from broker.cli.commands.cert.services.changes import ServiceChange
 from broker.cli.context import CLIContext
 from broker.cli.node.certificates import filter_names_permitted_by_chain
 from broker.cli.node.privileges import run_as_root_if_started_as_root
+from broker.common import path_checks
 from broker.common.deploy.service import (
     CommandRequest,
     ServiceDescription,
@@ -131,7 +132,7 @@ def withdraw(
     status: ServiceStatus,
 ) -> ConflictError:
     """Take back a new service whose names the CA has refused, and return the error."""
-    if (service.path / "live").is_symlink():  # the command was repairing its damaged files
+    if path_checks.is_symlink(service.path / "live"):  # the command was repairing its damaged files
         service.save(config, replace(request, names=()))
         summary = f"{config.label} was set up again, but keeps its names"
     else:

@@ -23,6 +23,7 @@ from broker.cli.commands.cert.services import (
     virtual_hosts,
 )
 from broker.cli.node.system_tools import TOOL_PATH
+from broker.common import path_checks
 from broker.common.deploy import units
 from broker.common.deploy.service import ServiceDescription
 from broker.common.duration import Duration
@@ -114,7 +115,7 @@ class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         directory = self.directory.format(label=label)
         if former := self.former_directory.format(label=label):
             is_in_use = os.path.lexists(former) or self.locate_file(f"{former}/")
-            if is_in_use or not Path(directory).parents[1].is_dir():
+            if is_in_use or not path_checks.is_dir(Path(directory).parents[1]):
                 return former
         return directory
 

@@ -9,6 +9,7 @@ from itertools import takewhile
 from pathlib import Path
 
 from broker.cli.commands.cert.services import server_config
+from broker.common import path_checks
 
 HTTPS_PORT = 443
 _CADDY_TOKEN = re.compile(r'"(?:\\.|[^"\\])*"|`[^`]*`|\S+|\n')
@@ -78,9 +79,9 @@ def _read_tree(directory: Path) -> list[server_config.ConfigFile]:
     for path in paths:
         if len(paths) > server_config.FILES_MAX:
             raise OSError(f"{directory} has too many files")
-        if path.is_dir():
+        if path_checks.is_dir(path):
             paths.extend(path.iterdir())
-        elif path.suffix in {".yml", ".yaml", ".toml"} and path.is_file():
+        elif path.suffix in {".yml", ".yaml", ".toml"} and path_checks.is_file(path):
             files.append(server_config.read_one(path))
     return files
 

@@ -12,6 +12,7 @@ from broker.cli.node import site_records
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.revocation import enforcement
 from broker.cli.revocation import options as revoking
+from broker.common import path_checks
 from broker.common.deploy.service import ServiceDescription
 from broker.common.display.services import build_revocation_error
 from broker.common.duration import Duration
@@ -72,7 +73,7 @@ def remove(
         raise error
     if wait is not None:
         _check_wait(ctx, service, revoke=revoke)
-    existed = service.config_file.exists()
+    existed = path_checks.exists(service.config_file)
     site = site_records.read_own(ctx.home, label)
     also = ""
     if site:
@@ -168,7 +169,7 @@ def _preview(ctx: CLIContext, service: ServiceFiles, also: str, *, revoke: bool)
         steps.append(f"{revocation}, if the CA has granted it")
     if sites := list_protected_sites(ctx, service):
         steps.append(f"stop testing {', '.join(sites)}")
-    exists = service.config_file.exists()
+    exists = path_checks.exists(service.config_file)
     if exists or also:
         steps.append(f"delete {_name_key(service)} on this host{also}")
     text = "; ".join(f"would {step}" for step in steps)
@@ -191,7 +192,7 @@ def _carry_out(
     keep_files: bool,
 ) -> int:
     label = service.label
-    existed = service.config_file.exists()
+    existed = path_checks.exists(service.config_file)
     listed = site_list.fetch(ctx.create_api_client(), label) if revoke else None
     # If the CA cannot be reached, nothing is deleted.
     revoked = revoke and service.release(ctx)

@@ -12,6 +12,7 @@ from itertools import count
 from pathlib import Path
 from typing import NamedTuple
 
+from broker.common import path_checks
 from broker.common.host import listeners
 from broker.common.settings.advertised_addresses import join_host_port
 
@@ -45,10 +46,10 @@ def read(main: Path) -> list[ConfigFile]:
         files.append(read_one(path))
         for kind, argument in _INCLUDE.findall(files[-1].text):
             pattern = main.parent / argument.strip()
-            if pattern.is_dir():
+            if path_checks.is_dir(pattern):
                 pattern /= "*.conf" if kind == "_dir" else "*"
             found = map(Path, sorted(glob.glob(str(pattern))))  # noqa: PTH207 (an absolute pattern)
-            paths.extend(file for file in found if file.is_file() and file not in paths)
+            paths.extend(file for file in found if path_checks.is_file(file) and file not in paths)
     return files
 
 

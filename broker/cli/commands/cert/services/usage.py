@@ -10,6 +10,7 @@ from pathlib import Path
 from broker.cli.commands.cert.services import server_config
 from broker.cli.node import site_records
 from broker.cli.node.privileges import run_as_root_if_started_as_root
+from broker.common import path_checks
 from broker.common.deploy import containers, programs
 from broker.common.deploy.service import ServiceDescription
 from broker.common.deploy.units import ReloadError
@@ -71,7 +72,7 @@ def _find_reference(place: str) -> str:
         )
         for path in (Path(directory, name) for name in names if not _UNUSED.fullmatch(name)):
             with suppress(OSError):
-                if path.is_symlink() and path.readlink().is_relative_to(place):
+                if path_checks.is_symlink(path) and path.readlink().is_relative_to(place):
                     return str(path)
                 files = [server_config.read_one(path)] if _is_configuration(path) else []
                 if location := server_config.locate(files, pattern):
@@ -82,4 +83,8 @@ def _find_reference(place: str) -> str:
 def _is_configuration(path: Path) -> bool:
     """Exclude certmesh's own units, and links to programs, manual pages and /proc."""
     is_own = "systemd" in path.parts and path.name.startswith("certmesh")
-    return not is_own and path.is_file() and not str(path.resolve()).startswith(("/usr/", "/proc/"))
+    return (
+        not is_own
+        and path_checks.is_file(path)
+        and not str(path.resolve()).startswith(("/usr/", "/proc/"))
+    )

@@ -15,6 +15,7 @@ from broker.cli.commands.cert.services.sites.configuration import Configuration,
 from broker.cli.commands.cert.services.sites.process import Proxy
 from broker.cli.commands.cert.services.sites.templates import HTTP_PORT, HTTPS_PORT, Site
 from broker.cli.node.site_records import Trial
+from broker.common import path_checks
 from broker.common.errors import ConflictError
 from broker.common.settings.advertised_addresses import split_host_and_port
 from broker.common.settings.validation import is_loopback
@@ -166,7 +167,7 @@ class Caddy(Configuration):
     @override
     def rehearse(self, file: Path, trial: Trial) -> None:
         """Test a new site. Caddy cannot read a second version of a site beside the first."""
-        if trial.text and not file.exists():
+        if trial.text and not path_checks.exists(file):
             before = f"import {self._main}\n"
             check = ("validate", *_ADAPTER, "--config")
             self._test_copy(self._main, before + trial.text, before, *check)

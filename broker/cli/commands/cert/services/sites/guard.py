@@ -23,6 +23,7 @@ from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.node.settings_change import change_settings, print_settings_change_notes
 from broker.cli.node.site_records import Bypass, SiteRecord
 from broker.cli.service import check_socket, control
+from broker.common import path_checks
 from broker.common.deploy import containers
 from broker.common.deploy.service import ServiceDescription
 from broker.common.errors import ConflictError, MeshError
@@ -38,7 +39,7 @@ from broker.wire.monitoring.problems import ProblemCode
 
 def choose_address(ctx: CLIContext, proxy: Proxy, config: ServiceDescription) -> str:
     """Return where the proxy will reach the check. One that is on is never moved."""
-    if ctx.paths.timer.exists():
+    if path_checks.exists(ctx.paths.timer):
         raise ConflictError(
             "this host runs from a timer, so it cannot answer a proxy",
             hint="use --allow on a host that is always up",

@@ -17,6 +17,7 @@ from broker.cli.commands.cert.services.sites.process import Proxy
 from broker.cli.commands.cert.services.sites.templates import HTTPS_PORT
 from broker.cli.context import CLIContext
 from broker.cli.node.site_records import SiteRecord
+from broker.common import path_checks
 from broker.common.host import listeners
 from broker.common.runtime.exit_codes import Exit
 from broker.common.settings.advertised_addresses import join_host_port, split_host_and_port
@@ -34,7 +35,7 @@ def list_missing_setup(current: Configuration) -> str:
     shared = proxy.shared_directory
     compose = ""
     if not proxy.translate(shared):
-        volume = f"{shared}:{shared}:{'ro,z' if SELINUX.exists() else 'ro'}"
+        volume = f"{shared}:{shared}:{'ro,z' if path_checks.exists(SELINUX) else 'ro'}"
         compose += f"volumes:\n  - {json.dumps(volume)}\n"
     if not proxy.find_public_port():
         compose += 'ports:\n  - "443:443"\n'

@@ -11,6 +11,7 @@ from broker.cli.commands.cert.services.sites.process import Proxy
 from broker.cli.commands.cert.services.sites.templates import HTTP_PORT, HTTPS_PORT, Site
 from broker.cli.node import site_records
 from broker.cli.node.site_records import Bypass, SiteRecord, Trial
+from broker.common import path_checks
 from broker.common.errors import ConflictError
 from broker.common.settings.advertised_addresses import join_host_port, split_host_and_port
 from broker.common.settings.validation import is_loopback
@@ -37,7 +38,7 @@ class Nginx(Configuration):
             return self.proxy.shared_directory / "sites" / name
         for pattern in reversed(self._layout.includes):
             file = Path(pattern).with_name(name)
-            is_read = nginx_syntax.matches(pattern, str(file)) and file.parent.is_dir()
+            is_read = nginx_syntax.matches(pattern, str(file)) and path_checks.is_dir(file.parent)
             if is_read and file.parent.name in SITE_DIRECTORIES:
                 return file
         raise ConflictError(

@@ -7,6 +7,8 @@ from dataclasses import dataclass, field
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
+from broker.common import path_checks
+
 DEPTH_MAX = 16
 FILES_MAX = 10_000
 _FILE = re.compile(r"^# configuration file (/.*):\n", re.MULTILINE)
@@ -97,7 +99,7 @@ def read_files(main: str) -> dict[str, str]:
     files: dict[str, str] = {}
     paths = [main]
     while paths and len(files) < FILES_MAX:
-        if (path := paths.pop()) not in files and Path(path).is_file():
+        if (path := paths.pop()) not in files and path_checks.is_file(Path(path)):
             files[path] = Path(path).read_text(encoding="utf-8", errors="replace")
             for statement in _split(path, files[path]):
                 if statement.words[:1] == ("include",):

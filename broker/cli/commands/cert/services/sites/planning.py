@@ -17,6 +17,7 @@ from broker.cli.commands.cert.services.sites.templates import HTTP_PORT, HTTPS_P
 from broker.cli.context import SETTINGS_FILE, CLIContext
 from broker.cli.node import site_records
 from broker.cli.node.site_records import SiteRecord, Trial
+from broker.common import path_checks
 from broker.common.deploy import add_command
 from broker.common.deploy.service import ServiceDescription
 from broker.common.errors import ConflictError
@@ -116,7 +117,7 @@ def build(
     site = Site(
         config.label, shown, config.backend, admission.networks, place, port, admission.check
     )
-    own_names = old.names if file.exists() else ()
+    own_names = old.names if path_checks.exists(file) else ()
     plan = Plan(current, old, new, current.plan(site, file, own_names), is_adopted)
     if plan.is_needed:
         require_unedited(ctx, old)
@@ -131,7 +132,7 @@ def has_unrecorded_guard(current: Configuration, label: str) -> bool:
     if record and record.is_written:
         return False
     file = current.choose_file(label)
-    return file.is_file() and templates.asks_for_list(file.read_text("utf-8", "replace"))
+    return path_checks.is_file(file) and templates.asks_for_list(file.read_text("utf-8", "replace"))
 
 
 def _adopt(new: SiteRecord, place: str) -> SiteRecord:

@@ -18,6 +18,7 @@ from broker.cli.commands.cert.services import container_program, server_config
 from broker.cli.commands.cert.services.sites.templates import HTTP_PORT, HTTPS_PORT
 from broker.cli.node import site_records
 from broker.cli.service.unit import is_systemd_running
+from broker.common import path_checks
 from broker.common.deploy import container_lookup, containers, programs, units
 from broker.common.deploy.containers import Container
 from broker.common.errors import ConflictError, NotFoundError
@@ -96,7 +97,7 @@ class Proxy:
     def read(self, path: Path | str) -> str:
         """Return one of the proxy's files without its comments, or "" if it is unreadable."""
         with suppress(OSError):
-            if (file := self.locate(path)).is_file():
+            if path_checks.is_file(file := self.locate(path)):
                 return server_config.read_one(file).text
         return ""
 
