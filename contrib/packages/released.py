@@ -19,10 +19,10 @@ def export(commit: str, directory: Path) -> None:
         raise BuildError(f"this checkout lacks commit {commit}; fetch the whole history")
     unpack = ("tar", "-x", "-C", directory)
     subprocess.run(unpack, input=archive.stdout, check=True)
-    _write_metadata(directory)
+    write_metadata(directory)
 
 
-def _write_metadata(directory: Path) -> None:
+def write_metadata(directory: Path) -> None:
     """The build bundles what the installed certmesh requires, so hide that behind the release's."""
     project = tomllib.loads((directory / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     lines = [f"Name: {project['name']}", f"Version: {project['version']}"]

@@ -8,6 +8,7 @@ from itertools import count
 
 import pytest
 
+from contrib.packages import released
 from contrib.packages.targets import CHECKOUT
 from tests.support.environment import ORIGINAL
 from tests.support.packaging.debian_package import install_certmesh, needs_debian_host
@@ -138,6 +139,7 @@ def test_upgrade_from_a_unit_without_exec_stop_keeps_the_role(site, tmp_path):
     source = tmp_path / "source"
     subprocess.run(("git", "clone", "--quiet", "--no-checkout", CHECKOUT, source), check=True)
     subprocess.run(("git", "checkout", "-q", RELEASE_WITHOUT_EXEC_STOP), cwd=source, check=True)
+    released.write_metadata(source)
     build = (sys.executable, "-m", "contrib.packages", "dist", "deb")
     subprocess.run(build, cwd=source, env=ORIGINAL, check=True)
     atlas = site.add_bare_machine("atlas")

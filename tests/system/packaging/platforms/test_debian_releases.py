@@ -102,7 +102,7 @@ def test_package_replaces_a_running_release_and_survives_a_release_upgrade(tmp_p
     subprocess.run(("tar", "-x"), input=archive, cwd=source, check=True)
     # That release packs its virtual environment, for the distribution's Python.
     subprocess.run(
-        ("make", "venv", "PYTHON=/usr/bin/python3"), cwd=source, env=ORIGINAL, check=True
+        ("make", "venv-dev", "PYTHON=/usr/bin/python3"), cwd=source, env=ORIGINAL, check=True
     )
     subprocess.run((".venv/bin/python", "-c", BUILD_RELEASE), cwd=source, check=True)
     with hosts.boot(tmp_path, "bookworm") as host:
