@@ -125,7 +125,8 @@ def test_key_that_starts_with_a_hyphen_is_not_taken_for_an_option() -> None:
     assert f"--eab-hmac-key={KEY}" in render_client_config("certbot", SETUP).split()
     assert f'--eab-key "\\"{KEY}\\"" ' in render_client_config("simple-acme", SETUP)
     key = yaml.safe_load(render_client_config("home-assistant", SETUP))["eab_hmac_key"]
-    assert (key[0], base64.urlsafe_b64decode(f"{key}=")) == ("+", SECRET)
+    standard = key.translate(str.maketrans("-_", "+/"))  # certbot accepts both alphabets
+    assert (key[0], base64.b64decode(f"{standard}=")) == ("+", SECRET)
 
 
 def test_cert_manager_config_lists_ip_addresses_separately_from_dns_names() -> None:
