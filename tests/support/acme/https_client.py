@@ -49,6 +49,7 @@ class ACMEClient:
         self.key: Key = generate_account_key()
         self.kid = ""
         self._context = ssl.create_default_context(cadata=root)
+        self._context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # an old root may lack keyUsage
 
     def open(self, kid: str = "", mac_key: str = "") -> None:
         """Create the account."""
