@@ -1,10 +1,11 @@
-"""Compile modules without the docstrings that no process reads, which saves a node's memory.
+"""Compile modules without the docstrings and annotations that no process reads, to save memory.
 
 `python -OO` would also drop asserts and the help text. Classes keep their docstrings, because
 those are data: the descriptions in OpenAPI documents and in the settings file, and dnspython's
-error messages.
+error messages. They also keep their annotations, which declare fields.
 
-Run this file with the Python that will load the bytecode. It needs only the standard library.
+Run this file with the Python that will load the bytecode, and with `-Xno_debug_ranges`, which keeps
+line numbers but not columns. It needs only the standard library.
 """
 
 import argparse
@@ -15,6 +16,14 @@ from pathlib import Path
 
 KEEP_DOCSTRINGS = ("/broker/cli/", "/supervisor/", "/pycparser/")
 """They are click's help text, XML-RPC method signatures, and the grammar of pycparser 2."""
+IGNORE_ANNOTATIONS = frozenset(
+    {
+        *("property", "cached_property", "setter", "deleter", "classmethod", "staticmethod"),
+        *("abstractmethod", "override", "overload", "final", "wraps", "cache", "lru_cache"),
+        *("contextmanager", "asynccontextmanager"),
+    }
+)
+"""Decorators that read no annotations. Others may, as `handler` and `singledispatch` do."""
 SKIPPED_DIRECTORIES = {"lexers", "test", "tests"}
 UNCHECKED_HASH = 0b01
 CHECKED_HASH = 0b11
@@ -44,6 +53,7 @@ def _compile(source: bytes, filename: str) -> bytes:
     tree = ast.parse(source, filename)
     if b"__doc__" not in source and not any(part in filename for part in KEEP_DOCSTRINGS):
         _remove_docstrings(tree)
+    _remove_annotations(tree)
     return marshal.dumps(compile(tree, filename, "exec", dont_inherit=True, optimize=0))
 
 
@@ -55,6 +65,26 @@ def _remove_docstrings(node: ast.AST) -> None:
     for child in ast.iter_child_nodes(node):
         if not isinstance(child, ast.expr):
             _remove_docstrings(child)
+
+
+def _remove_annotations(node: ast.AST) -> None:
+    """Remove those of functions. Python keeps a second function for each, which evaluates them."""
+    if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and all(
+        _get_name(decorator) in IGNORE_ANNOTATIONS for decorator in node.decorator_list
+    ):
+        node.returns = None
+        for argument in ast.iter_child_nodes(node.args):
+            if isinstance(argument, ast.arg):
+                argument.annotation = None
+    for child in ast.iter_child_nodes(node):
+        if not isinstance(child, ast.expr):
+            _remove_annotations(child)
+
+
+def _get_name(decorator: ast.expr) -> str:
+    """Return the name without its module and arguments, such as `lru_cache`."""
+    called = decorator.func if isinstance(decorator, ast.Call) else decorator
+    return ast.unparse(called).rpartition(".")[2]
 
 
 if __name__ == "__main__":

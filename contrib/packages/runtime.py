@@ -173,8 +173,8 @@ def check_binaries(runtime: Path) -> None:
 def compile_bytecode(native: Path, runtime: Path) -> None:
     """Compile the modules in `runtime` with the Python in `native`. Bytecode is portable."""
     # It is never checked against the source, because only the package manager writes there.
-    command = (native / "bin/python3", "-IB", bytecode.__file__, runtime / "lib")
-    subprocess.run((*command, "--installed-as", f"/{PREFIX}/lib"), check=True)
+    command = (native / "bin/python3", "-IB", "-Xno_debug_ranges", bytecode.__file__)
+    subprocess.run((*command, runtime / "lib", "--installed-as", f"/{PREFIX}/lib"), check=True)
 
 
 def normalize_modes(directory: Path) -> None:

@@ -22,6 +22,31 @@ def check(value: int):
     on two lines."""
     assert value in {"a", "b", "c"}
 '''
+ANNOTATED = """
+import dataclasses, functools
+
+def plain(a: int, /, b: int, *c: int, d: int, **e: int) -> int: ...
+
+@functools.lru_cache(maxsize=1)
+def cached(value: int): ...
+cached = cached.__wrapped__
+
+@functools.singledispatch
+def describe(value): ...
+
+@describe.register
+@functools.cache
+def _(value: int):
+    return "number"
+
+@dataclasses.dataclass
+class Point:
+    x: int
+
+    @property
+    def double(self) -> int:
+        return 2 * self.x
+"""
 PRINT = "print(m.__doc__, m.Kind.__doc__, m.Kind.empty.__doc__, bool(m.check.__doc__))"
 STRIPPED = "None Class. None False\n"
 COMPLETE = "Module. Class. Method. True\n"
@@ -47,11 +72,19 @@ def test_only_classes_keep_docstrings_whatever_the_time_of_the_file(tmp_path, ch
     assert run(tmp_path, PRINT).stdout == STRIPPED
 
 
-def test_asserts_annotations_and_line_numbers_remain(tmp_path):
+def test_asserts_and_line_numbers_remain(tmp_path):
     build(tmp_path)
-    done = run(tmp_path, "print(m.check.__annotations__); m.check(0)")
-    assert done.stdout == "{'value': 'int'}\n"
+    done = run(tmp_path, "m.check(0)")
     assert 'm.py", line 12, in check\n    assert value in' in done.stderr
+
+
+def test_only_classes_and_functions_with_an_unknown_decorator_keep_annotations(tmp_path):
+    build(tmp_path, ANNOTATED)
+    functions = "m.plain, m.cached, m.Point.double.fget"
+    assert run(tmp_path, f"print([f.__annotate__ for f in ({functions})])").stdout == (
+        "[None, None, None]\n"
+    )
+    assert run(tmp_path, "print(m.describe(1), m.Point(2).double)").stdout == "number 4\n"
 
 
 def test_module_that_reads_a_docstring_keeps_them(tmp_path):
