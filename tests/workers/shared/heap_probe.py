@@ -10,10 +10,12 @@ import re
 import sys
 import weakref
 from pathlib import Path
+from types import FunctionType, ModuleType
 
 from workers.shared.supervisord import heap
 
 OBJECT_COUNT = 100_000
+UNUSED_COUNT = 1000
 
 
 class Item:
@@ -49,6 +51,33 @@ def observe_in_child(kept: list[bytes], registry: dict[str, object]) -> dict[str
     }
 
 
+def make_unused_classes_and_modules() -> tuple[list[type], list[ModuleType]]:
+    """Return classes and modules. Each module's table of globals fills more than a page."""
+    modules = [ModuleType(f"unused_{number}") for number in range(UNUSED_COUNT)]
+    names = dict.fromkeys(f"name_{number}" for number in range(200))
+    for module in modules:
+        vars(module).update(names)
+        sys.modules[module.__name__] = module
+    return [type("Unused", (), {}) for _ in range(UNUSED_COUNT * 4)], modules
+
+
+def read_global() -> list[str]:
+    return [__name__ for _ in range(10)]
+
+
+def observe_first_use(classes: list[type], modules: list[ModuleType]) -> dict[str, int]:
+    start_kb = read_private_kb()
+    for kind in classes:
+        hasattr(kind, "absent")
+    after_classes_kb = read_private_kb()
+    for module in modules:
+        FunctionType(read_global.__code__.replace(), vars(module))()
+    return {
+        "classes_kb": after_classes_kb - start_kb,
+        "modules_kb": read_private_kb() - after_classes_kb,
+    }
+
+
 def main(mode: str) -> None:
     if mode == "untested":
         heap.TESTED_VERSIONS = frozenset()
@@ -57,13 +86,14 @@ def main(mode: str) -> None:
     kept = [bytes(100) for _ in range(OBJECT_COUNT)]
     del kept[::20]  # leave a gap on nearly every page
     registry: dict[str, object] = {}
+    unused = make_unused_classes_and_modules()
     sharing = heap.freeze_existing_objects(share=mode != "no-share")
     before_kb = read_private_kb()
     heap.fill_gaps(sharing)
     filling_kb = read_private_kb() - before_kb
     if child := os.fork():
         sys.exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
-    observed = observe_in_child(kept, registry)
+    observed = observe_in_child(kept, registry) | observe_first_use(*unused)
     json.dump({"sharing": sharing, "filling_kb": filling_kb, **observed}, sys.stdout)
 
 

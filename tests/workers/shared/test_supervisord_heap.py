@@ -44,6 +44,12 @@ def test_child_allocates_outside_the_shared_pages(shared: dict[str, Any]) -> Non
     assert shared["filling_kb"] < WHOLE_HEAP_KB / 5
 
 
+def test_child_copies_few_pages_by_first_using_classes_and_modules(shared: dict[str, Any]) -> None:
+    """The classes take 7 MB, and the first pages of the modules' globals 4 MB."""
+    assert shared["classes_kb"] < 1000
+    assert shared["modules_kb"] < 2000
+
+
 def test_new_objects_live_exactly_as_long_as_a_preloaded_container_holds_them(
     shared: dict[str, Any],
 ) -> None:

@@ -13,8 +13,9 @@ import gc
 import platform
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
-from types import CodeType
+from types import CodeType, FunctionType, ModuleType
 
 from broker.common.runtime.heap_sharing import HeapSharing
 
@@ -34,6 +35,8 @@ _START_BRK_FIELD = 47 - 3
 
 def freeze_existing_objects(*, share: bool) -> HeapSharing:
     """Keep the garbage collector away from existing objects, and if `share`, stop counting them."""
+    if share:
+        _assign_versions()
     # Evicting an entry of the type attribute cache would change a reference count elsewhere.
     sys._clear_internal_caches()  # noqa: SLF001 (documented under this name)
     gc.collect()  # without a full collection, a node needs 2 MB more
@@ -50,6 +53,28 @@ def fill_gaps(sharing: HeapSharing) -> None:
     if sharing is HeapSharing.ACTIVE:
         _fill_object_allocator_gaps()
         _fill_malloc_gaps()
+
+
+def _assign_versions() -> None:
+    """Use each class and each module's globals, so that no child is the first to.
+
+    The interpreter's caches refer to them by a version number, which it writes at the first use.
+    """
+    classes = {object}
+    while classes:
+        for kind in classes:
+            with suppress(AttributeError):
+                type.__getattribute__(kind, "_")
+        classes = {derived for kind in classes for derived in type.__subclasses__(kind)}
+    for module in tuple(sys.modules.values()):
+        if isinstance(module, ModuleType):
+            FunctionType(_read_globals.__code__.replace(), vars(module))()
+
+
+def _read_globals() -> None:
+    """Read a global often enough for the interpreter to cache its place."""
+    for _ in (1, 2, 3):
+        _ = __name__
 
 
 def _is_tested_build() -> bool:
