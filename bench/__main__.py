@@ -42,7 +42,7 @@ BENCHMARKS = {
     "years": ledger_growth.measure,
     "copies": backup_copies.measure,
 }
-PACKAGED = frozenset({"release", "lists"})
+PACKAGED = frozenset({"weight", "release", "lists"})
 """The benchmarks whose nodes run from packages."""
 FAILURES = (BuildError, OSError, RuntimeError, TypeError, subprocess.SubprocessError)
 """Errors that fail one benchmark: a timeout, a crashed process or an error reply."""

@@ -1,7 +1,9 @@
 """Benchmark the memory, CPU time and disk writes of idle nodes in each role."""
 
 import threading
+from functools import partial
 
+from bench import baseline
 from bench.https_load_generator import measure_requests_per_s
 from bench.loopback_nodes import BenchNode, running_primary_and_member
 from bench.member_clients import UNTHROTTLED, make_renewal_body, open_member_connections
@@ -24,10 +26,8 @@ SETTINGS = (UNTHROTTLED, 'backup.every="0s"')
 
 
 def measure() -> list[BenchmarkResult]:
-    with (
-        running_primary_and_member(*SETTINGS) as (primary, member),
-        running_primary_and_member(*SETTINGS, network="127.0.1") as (paired, standby),
-    ):
+    run_pair = partial(running_primary_and_member, *SETTINGS, python=baseline.get_pythons()[0])
+    with run_pair() as (primary, member), run_pair(network="127.0.1") as (paired, standby):
         paired.certmesh("standby", "nominate", standby.name, "--wait", "60s")
         _renew_for_a_day(primary, member)
         _renew_for_a_day(paired, standby)
