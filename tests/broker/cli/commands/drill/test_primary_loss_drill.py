@@ -165,7 +165,9 @@ def test_drill_fails_when_only_standby_is_locked(
     lines = result.out.splitlines()
     assert not any(line.startswith("ok") for line in lines)
     failed = lines.index("fail  succession     no standby is ready to take over")
-    assert "on the primary: certmesh standby nominate" in lines[failed + 1]
+    # This node is the primary, so the command names no host.
+    nominate = f"certmesh --home {drill_mesh.paths.home} standby nominate HOST --wait 1m"
+    assert lines[failed + 1].strip() == f"do: {nominate}"
     assert lines[-1] == (
         "this mesh would not survive the loss of its primary: 1 failure, 1 warning"
     )
