@@ -92,6 +92,13 @@ def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.Tes
     return report
 
 
+@pytest.fixture(scope="session", autouse=True)
+def _close_remaining_ledgers() -> Iterator[None]:
+    """Keep the ledgers of tests without `home` until the end. Collecting one would fail a test."""
+    with close_registered_ledgers_on_exit():
+        yield
+
+
 @pytest.fixture
 def home() -> Iterator[Path]:
     """A private temporary directory whose path is short enough for Unix sockets (108 bytes)."""

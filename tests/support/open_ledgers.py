@@ -14,7 +14,7 @@ _tests: list[list[Ledger]] = []
 
 
 def close_after_test(ledger: Ledger) -> Ledger:
-    """Register `ledger` to be closed when the current test, if any, ends, and return it."""
+    """Register `ledger` to be closed with the test's `home`, or else with the session."""
     if _tests:
         _tests[-1].append(ledger)
     return ledger

@@ -21,7 +21,6 @@ from tests.support.login.programs import open_laptop, run_provider
 from tests.support.login.servers import FakeProvider, get_root_pem, serve_fake_provider
 from tests.support.mesh.in_process_broker import InProcessBroker
 from tests.support.mesh.ssh_helpers import make_ssh_public_key
-from tests.support.open_ledgers import close_registered_ledgers_on_exit
 from tests.support.polling import eventually
 from tests.support.ports import reserve_ports
 
@@ -110,7 +109,7 @@ class Lab(NamedTuple):
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:
-    with tempfile.TemporaryDirectory() as name, close_registered_ledgers_on_exit():
+    with tempfile.TemporaryDirectory() as name:
         directory, port = Path(name), reserve_ports(3)
         public_ca = InProcessBroker.create_with_new_mesh(directory)
         (store := directory / "system.pem").write_text(get_root_pem(public_ca))
