@@ -81,6 +81,7 @@ def observe_first_use(classes: list[type], modules: list[ModuleType]) -> dict[st
 def main(mode: str) -> None:
     if mode == "untested":
         heap.TESTED_VERSIONS = frozenset()
+        heap._assign_versions = lambda: sys.exit("used the classes of an untested build")
     elif mode == "broken-setter":
         heap._find_immortalizer = lambda: lambda _address: None
     kept = [bytes(100) for _ in range(OBJECT_COUNT)]

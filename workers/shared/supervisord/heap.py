@@ -35,7 +35,7 @@ _START_BRK_FIELD = 47 - 3
 
 def freeze_existing_objects(*, share: bool) -> HeapSharing:
     """Keep the garbage collector away from existing objects, and if `share`, stop counting them."""
-    if share:
+    if share and _is_tested_build():
         _assign_versions()
     # Evicting an entry of the type attribute cache would change a reference count elsewhere.
     sys._clear_internal_caches()  # noqa: SLF001 (documented under this name)
