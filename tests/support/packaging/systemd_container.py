@@ -37,6 +37,9 @@ printf '[Unit]\\nRequires=dbus.service\\n' > etc/systemd/system/lab.target
 for unit in sysctl modules-load binfmt; do
     ln -sf /dev/null "etc/systemd/system/systemd-$unit.service"
 done
+# Debian's libraries come before a newer compiler's in /opt, which a hardened unit may not load.
+sed -i "1i /usr/lib/$(uname -m)-linux-gnu" etc/ld.so.conf
+/sbin/ldconfig -X
 mkdir -p before
 END
 mount -t cgroup2 cgroup2 "$1/cgroup"
