@@ -150,7 +150,7 @@ class CLIContext:
         if not path_checks.exists(self.settings_file):
             raise NoMeshError(
                 f"there is no certmesh node in {self.home} ({SETTINGS_FILE} is missing)",
-                hint=self._suggest_node(),
+                hint=self.suggest_node(),
             )
         return self.settings_file
 
@@ -253,11 +253,17 @@ class CLIContext:
         except ValueError, KeyError, TypeError:
             return ""
 
-    def _suggest_node(self) -> str:
-        """Advise a user who has no node. Only root sees the system-wide one by default."""
+    def suggest_node(self, otherwise: str = "") -> str:
+        """Advise a user who has no node. Only root sees the system-wide one by default.
+
+        `otherwise` replaces the advice to create a node, for a command that can do without one.
+        """
         is_chosen = self._format_home_option() or self.home == SYSTEM_HOME
         if not is_chosen and path_checks.exists(SYSTEM_HOME):
-            return "repeat the command with sudo, or pass the correct --home"
+            advice = "repeat the command with sudo, or pass the correct --home"
+            return f"{advice}, or {otherwise}" if otherwise else advice
+        if otherwise:
+            return f"pass the correct --home, or {otherwise}"
         create = f"{self.format_command('init NAME')} or {self.format_command('join INVITE')}"
         return f"run {create}, or pass the correct --home"
 

@@ -48,12 +48,7 @@ def doctor(ctx: CLIContext, *, fix: bool, skipped: tuple[str, ...]) -> int:
     Exit status: 0 no problems, 3 warnings or failures, 6 no node found.
     """
     if not path_checks.is_dir(ctx.home) or not any(ctx.home.iterdir()):
-        raise NoMeshError(
-            f"no certmesh node found in {ctx.home}",
-            hint=f"{ctx.format_command('init NAME')}, {ctx.format_command('join INVITE')}, or "
-            "specify "
-            "the correct --home",
-        )
+        raise NoMeshError(f"no certmesh node found in {ctx.home}", hint=ctx.suggest_node())
     doctor_ctx = DoctorContext(
         ctx, source_use.find_direct_use, stale_addresses.find, guard.find_bypasses
     )

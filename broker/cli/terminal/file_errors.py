@@ -2,12 +2,15 @@
 
 import errno
 import os
+import pwd
 from pathlib import Path
 from shlex import quote
 
 from broker.common import path_checks
+from broker.common.display import hints
 from broker.common.errors import StorageError
 
+SYSTEM_HOME = Path(hints.SYSTEM_HOME)
 UID_MAP = Path("/proc/self/uid_map")
 
 
@@ -49,14 +52,23 @@ def _explain_permission_error(path: Path) -> StorageError | None:
         f"if that path is meant for this node, run as root: {chown}; "
         f"otherwise run certmesh as {user}"
     )
-    if path_checks.is_dir(existing) and os.access(
-        existing, os.W_OK
-    ):  # a volume shared through its group
+    is_shared_volume = path_checks.is_dir(existing) and os.access(existing, os.W_OK)
+    if path.is_relative_to(SYSTEM_HOME) and not _may_own_system_home(uid):
+        remedy = "repeat the command with sudo"  # a chown would lock the service out
+    elif is_shared_volume:
         remedy = f"use a new directory inside it: --home {quote(str(existing / 'node'))}"
     return StorageError(
         f"permission denied: {existing} belongs to {name}, and certmesh runs as uid {uid}",
         hint=remedy,
     )
+
+
+def _may_own_system_home(uid: int) -> bool:
+    """Return whether `uid` owns the system-wide node's directory, or is its service's account."""
+    try:
+        return SYSTEM_HOME.stat().st_uid == uid or Path(pwd.getpwuid(uid).pw_dir) == SYSTEM_HOME
+    except KeyError, OSError:
+        return False
 
 
 def _find_node_home(path: Path) -> Path | None:

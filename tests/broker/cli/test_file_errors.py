@@ -2,9 +2,13 @@
 
 import errno
 import os
+import pwd
 from types import SimpleNamespace
 
+import pytest
+
 from broker.cli.terminal import file_errors
+from broker.common.runtime.exit_codes import Exit
 
 
 def test_up_on_a_read_only_disk_names_the_cause(member_home, certmesh, monkeypatch):
@@ -51,3 +55,28 @@ def test_permission_error_in_the_sandbox_blames_no_uid_and_covers_the_whole_home
     error = file_errors.to_user_error(denied)
     assert f"chown -R {other} {tmp_path}/;" in error.hint
     assert f"uid {owner}" not in error.detail + error.hint
+
+
+@pytest.mark.parametrize("is_service", [False, True])
+def test_only_the_service_account_is_told_to_take_the_system_home(
+    tmp_path, monkeypatch, is_service
+):
+    other = os.geteuid() + 1
+    account = SimpleNamespace(pw_dir=str(tmp_path) if is_service else "/home/ann")
+    monkeypatch.setattr(file_errors, "SYSTEM_HOME", tmp_path)
+    monkeypatch.setattr(os, "geteuid", lambda: other)
+    monkeypatch.setattr(os, "access", lambda *_: False)
+    monkeypatch.setattr(pwd, "getpwuid", lambda _uid: account)
+    denied = PermissionError(errno.EACCES, "denied", tmp_path / "certmesh.toml")
+    hint = file_errors.to_user_error(denied).hint
+    assert ("chown" in hint, "sudo" in hint) == (is_service, not is_service)
+
+
+@pytest.mark.parametrize("command", ["status", "doctor", "trust status", "trust install --yes"])
+def test_user_without_a_node_is_sent_to_the_system_one(tmp_path, monkeypatch, certmesh, command):
+    monkeypatch.setattr("broker.cli.context.SYSTEM_HOME", tmp_path)
+    monkeypatch.setattr("broker.cli.context.get_default_node_home", lambda _uid: tmp_path / "own")
+    monkeypatch.delenv("CERTMESH_HOME", raising=False)
+    result = certmesh("--home", "", "--json", *command.split())
+    assert result.status == Exit.NO_MESH
+    assert "sudo" in result.body["hint"]

@@ -262,8 +262,9 @@ def _load_trust_anchors(ctx: CLIContext, url: str, pin: str) -> tuple[TrustAncho
     if not path_checks.exists(ctx.settings_file):
         raise NoMeshError(
             f"there is no certmesh node in {ctx.home}",
-            hint="pass the correct --home, or add --url URL --pin HEX; to see both, on a host of "
-            "the mesh: certmesh trust page",
+            hint=ctx.suggest_node(
+                "add --url URL --pin HEX; to see both, on a host of the mesh: certmesh trust page"
+            ),
         )
     return load_node_trust_anchors(ctx)
 
