@@ -24,9 +24,19 @@ def find(sharing: SharingState, standby: str, now_ms: Millis) -> tuple[FailoverG
     offered = _get_reports(sharing, standby, now_ms)
     if offered is None:
         return tuple(_describe_old_release(provided, standby))
-    # Each node applies a change on its own, and reports it with its next probe.
-    is_changing = sharing.changed_ms and now_ms - sharing.changed_ms < feature_reports.STARTUP_MS
-    return tuple(compare(primary, provided, standby, offered, is_changing=bool(is_changing)))
+    other = primary if standby == sharing.node.host else standby
+    is_changing = _may_still_be_applying(sharing, other, now_ms)
+    return tuple(compare(primary, provided, standby, offered, is_changing=is_changing))
+
+
+def _may_still_be_applying(sharing: SharingState, other: str, now_ms: Millis) -> bool:
+    """Return whether the settings, or the contact with another key holder, are too new to compare.
+
+    Each node applies the settings on its own, and reports them with its next probe.
+    """
+    history = sharing.failover.probe_history.get(other)
+    since_ms = max(sharing.changed_ms, history.since_ms if history else 0)
+    return since_ms > 0 and now_ms - since_ms < feature_reports.STARTUP_MS
 
 
 def iter_alert_warnings(sharing: SharingState, now_ms: Millis) -> Iterator[Problem]:

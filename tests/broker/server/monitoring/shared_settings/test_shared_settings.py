@@ -12,7 +12,7 @@ from broker.common.runtime import restart_backoff
 from broker.common.settings.loading import load_settings
 from broker.common.settings.sections import Settings
 from broker.server.holders.renewal_scheduling.rate_limit import OWN_CERTIFICATE_KEY
-from broker.server.monitoring.shared_settings import feature_reports, standby_differences
+from broker.server.monitoring.shared_settings import apply, feature_reports, standby_differences
 from broker.server.rules.policy.renewal_schedule import Backoff
 from broker.wire.base import Ack
 from broker.wire.cluster.failover import ListStandbys, RemoveStandby, StandbyListView
@@ -126,6 +126,20 @@ def test_present_and_future_standbys_apply_them_and_members_do_not(mesh: InProce
     mesh.run(5_000)
     assert get_settings(mesh["cedar"]).listen.acme == ""
     assert list_files_with_secrets(mesh["cedar"]) == set()
+
+
+@pytest.mark.parametrize("asked", ["atlas", "borea", "cedar"])
+def test_new_standby_has_time_to_apply_them(
+    mesh: InProcessMesh, monkeypatch: pytest.MonkeyPatch, asked: str
+) -> None:
+    share(mesh["atlas"], WEBHOOK)
+    mesh.run(feature_reports.STARTUP_MS + 5_000)
+    monkeypatch.setattr(apply, "sync", lambda *_, **__: None)
+    mesh.nominate_standby("cedar")
+    mesh.run(10_000)
+    assert find_gaps(mesh, asked) == {}
+    mesh.run(feature_reports.STARTUP_MS)
+    assert "webhook" in find_gaps(mesh, asked)
 
 
 def test_standby_that_takes_over_sends_the_alert(mesh: InProcessMesh) -> None:
