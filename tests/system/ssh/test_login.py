@@ -47,7 +47,9 @@ def test_person_signs_in_through_either_node_and_after_the_primary_loses_power()
 
             atlas.power_off()
             eventually(lambda: birch.node().role == "primary", within_s=READY_S)
-            wait_until_ca_answers(laptop)  # until ARP gives up, step times out on atlas's address
+            # step times out on atlas's address until the ARP entry expires, after a random time.
+            net.sh("cedar", f"ip neigh flush to {atlas.address}")
+            wait_until_ca_answers(laptop)
             laptop.sign_in()
             assert laptop.ssh("root@birch").returncode == 0
             assert birch.ask("/v1/people", PeopleView).unreported == ("atlas",)
