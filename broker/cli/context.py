@@ -19,6 +19,7 @@ from broker.common import path_checks
 from broker.common.display import hints
 from broker.common.errors import MeshError, NoMeshError, SettingsError, UnavailableError
 from broker.common.runtime.exit_codes import Exit
+from broker.common.sentences import Command, Draft, Sentence, Wording
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -132,7 +133,7 @@ class CLIContext:
             self.settings_error = error
             self.screen.warn(
                 ProblemCode.SETTINGS_INVALID,
-                f"{error.detail}; the node cannot start or restart like this: {error.hint}",
+                t"{error.detail}; the node cannot start or restart like this: {error.marked_hint}",
             )
         return settings
 
@@ -219,9 +220,9 @@ class CLIContext:
         ):
             self.run_timer_member(self.paths)
 
-    def format_command(self, arguments: str) -> str:
+    def format_command(self, arguments: str) -> Sentence:
         """Format a `certmesh` command for the user to copy, with `--home` if one was specified."""
-        return f"certmesh {self._format_home_option()}{arguments}"
+        return Command(f"certmesh {self._format_home_option()}{arguments}")
 
     def _format_home_option(self) -> str:
         # An image sets the variable for every command. Elsewhere, another shell may lack it.
@@ -229,15 +230,16 @@ class CLIContext:
         is_explicit = self.home_option or self.config_option or from_shell
         return f"--home {quote(str(self.home))} " if is_explicit else ""
 
-    def adapt_commands(self, text: str) -> str:
-        """Rewrite the commands in a message so that this user can paste them."""
-        if shell.PROGRAM not in text:
+    def adapt_commands(self, draft: Draft) -> Sentence:
+        """Format the commands in a message so that this user can paste them."""
+        text = Sentence(draft)
+        if not text.commands:
             return text
         found = shell.detect()
         if self.node_option:
-            node = f"--node {quote(self.node_option)} "
-            text = hints.replace_command(text, self._format_home_option(), "certmesh ")
-            return hints.adapt(text, found._replace(options=self._format_home_option() + node))
+            home = self._format_home_option()
+            options = f"{home}--node {quote(self.node_option)} "
+            return hints.adapt(text, found._replace(options=options, replaced_options=home))
         with suppress(MeshError, OSError):  # the message may be about exactly that failure
             found = found._replace(options=self._format_home_option())
             if self.home != SYSTEM_HOME and path_checks.exists(self.settings_file):
@@ -253,7 +255,7 @@ class CLIContext:
         except ValueError, KeyError, TypeError:
             return ""
 
-    def suggest_node(self, otherwise: str = "") -> str:
+    def suggest_node(self, otherwise: Wording = "") -> Wording:
         """Advise a user who has no node. Only root sees the system-wide one by default.
 
         `otherwise` replaces the advice to create a node, for a command that can do without one.
@@ -261,11 +263,13 @@ class CLIContext:
         is_chosen = self._format_home_option() or self.home == SYSTEM_HOME
         if not is_chosen and path_checks.exists(SYSTEM_HOME):
             advice = "repeat the command with sudo, or pass the correct --home"
-            return f"{advice}, or {otherwise}" if otherwise else advice
+            return Sentence(t"{advice}, or {otherwise}") if otherwise else advice
         if otherwise:
-            return f"pass the correct --home, or {otherwise}"
-        create = f"{self.format_command('init NAME')} or {self.format_command('join INVITE')}"
-        return f"run {create}, or pass the correct --home"
+            return Sentence(t"pass the correct --home, or {otherwise}")
+        create = Sentence(
+            t"{self.format_command('init NAME')} or {self.format_command('join INVITE')}"
+        )
+        return Sentence(t"run {create}, or pass the correct --home")
 
     def build_api_unreachable_error(self) -> MeshError:
         """Build the error to raise when the local admin API is unreachable."""
@@ -274,12 +278,12 @@ class CLIContext:
         if not path_checks.exists(self.paths.membership):
             return NoMeshError(
                 f"the node in {self.home} is not a member of any mesh",
-                hint=f"{self.format_command('init NAME')} or {self.format_command('join INVITE')}",
+                hint=t"{self.format_command('init NAME')} or {self.format_command('join INVITE')}",
             )
         if path_checks.exists(self.paths.timer):
             return UnavailableError(
                 f"the node in {self.home} runs from a timer, but this command needs a full node",
-                hint=f"to leave timer mode, run: {self.format_command('up')}",
+                hint=t"to leave timer mode, run: {self.format_command('up')}",
             )
         return UnavailableError(
             f"the node in {self.home} is not running (cannot connect to {self.paths.api_socket})",

@@ -20,6 +20,7 @@ from broker.cli.lazy import import_command
 from broker.cli.node import privileges
 from broker.cli.terminal.exit_status import print_error_and_get_exit_status
 from broker.cli.terminal.progress import QUIET
+from broker.cli.terminal.usage_error import UsageError
 from broker.common.duration import Duration
 from broker.common.errors import MeshError
 from broker.common.rehearsal import is_marked
@@ -297,11 +298,10 @@ class CommandWithGlobalOptions(click.Command):
             return print_error_and_get_exit_status(
                 ctx.command_path, error, as_json=cli.json, adapt=cli.adapt_commands
             )
-        except click.UsageError as error:
-            message = error.format_message()
-            if cli.json or (adapted := cli.adapt_commands(message)) == message:
+        except UsageError as error:
+            if cli.json:
                 raise
-            raise click.UsageError(adapted, ctx) from error
+            raise click.UsageError(cli.adapt_commands(error.marked_message).text, ctx) from error
 
 
 class CommandGroup(click.Group):

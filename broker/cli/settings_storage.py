@@ -8,6 +8,7 @@ from pathlib import Path
 from broker.common import path_checks
 from broker.common.errors import SettingsError
 from broker.common.runtime.files import write_atomic, write_atomic_keep_group_read
+from broker.common.sentences import Command, Sentence
 
 _CANNOT_REPLACE = frozenset({errno.EBUSY, errno.EACCES, errno.EPERM, errno.EROFS})
 """The file is a mount point, or its directory is not writable."""
@@ -45,7 +46,9 @@ def write_settings_file(file: Path, content: bytes) -> None:
             _overwrite_in_place(target, content)
     except OSError as error:
         hint = (
-            "mount it read-write, or edit the original and run certmesh reload"
+            Sentence(
+                t"mount it read-write, or edit the original and run {Command('certmesh reload')}"
+            )
             if error.errno == errno.EROFS
             else f"check the free space and permissions of {target}"
         )

@@ -217,8 +217,8 @@ class AsyncBrokerClient:
             if not waiting.answer.done():
                 waiting.answer.set_exception(
                     type(error)(
-                        error.detail,
-                        hint=error.hint,
+                        error.marked_detail,
+                        hint=error.marked_hint,
                         retry_after_ms=error.retry_after_ms,
                         already=error.already,
                         reason=error.reason,

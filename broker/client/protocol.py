@@ -9,6 +9,7 @@ import os
 import msgspec
 
 from broker.common import errors
+from broker.common.sentences import Command, Sentence
 from broker.common.units import Millis
 from broker.wire.base import ErrorReply, Reply, Request
 from broker.wire.codec import MESSAGE_BYTES_MAX, WIRE_VERSION, encode
@@ -40,7 +41,7 @@ RESEND_INTERVAL_MS = 1000
 """An unanswered request is resent after this long, in case the broker was killed."""
 
 HEARTBEAT_DEADLINE_MS_MIN = 1000
-START_HINT = "start it with `certmesh up`"
+START_HINT = Sentence(t"start it with `{Command('certmesh up')}`")
 
 
 class WaitingForLedgerError(errors.UnavailableError):
@@ -112,8 +113,8 @@ def error_from_fault(fault: ErrorReply) -> errors.MeshError:
     if error_class is errors.UnavailableError and fault.reason == Reason.LEDGER_AWAITED:
         error_class = WaitingForLedgerError
     return error_class(
-        fault.detail,
-        hint=fault.hint,
+        fault.marked_detail,
+        hint=fault.marked_hint,
         retry_after_ms=fault.retry_after_ms,
         already=fault.already,
         reason=fault.reason,

@@ -22,6 +22,7 @@ from broker.common.clock import boottime_ms
 from broker.common.errors import ForbiddenError, UnavailableError
 from broker.common.runtime import sockets
 from broker.common.runtime.zmq_curve_keys import CurveKeyPair
+from broker.common.sentences import Command
 from broker.common.units import Millis
 from broker.wire.hostname import is_ip_address
 
@@ -181,7 +182,7 @@ class RemoteChannel(Channel):
                     f"the broker at {self._format_endpoint()} rejected the key of this host's "
                     "renewal "
                     "workers",
-                    hint="on the CA: certmesh worker enroll HOST",
+                    hint=Command("certmesh worker enroll HOST", on="the CA"),
                 )
             self._handshake_failed = event != _HANDSHAKE_SUCCEEDED
 

@@ -8,6 +8,8 @@ from collections.abc import Sequence
 from enum import StrEnum
 from typing import ClassVar, NamedTuple
 
+from broker.common.sentences import Command, Draft, Sentence, Wording
+
 NAMES_MAX = 64
 NAME_LENGTH_MAX = 255
 """The bounds of `MeshError.names`, which can come from a request."""
@@ -69,9 +71,10 @@ class ErrorCode(StrEnum):
     APPROVAL_PENDING = "approval_pending"
 
 
-LOST_NODE_HINT = (
-    "treat this machine as lost: move its directory away, then run certmesh backup restore "
-    "FILE; or, if another host is now the primary, certmesh join INVITE"
+LOST_NODE_HINT = Sentence(
+    t"treat this machine as lost: move its directory away, then run "
+    t"{Command('certmesh backup restore FILE')}; or, if another host is now the primary, "
+    t"{Command('certmesh join INVITE')}"
 )
 """Recovery hint for a key holder whose files cannot be rebuilt."""
 
@@ -81,13 +84,15 @@ class MeshError(Exception):
 
     Args:
         detail: One sentence on what failed and why. It must not contain secrets.
-        hint: How to fix the problem. May be empty.
+        hint: How to fix the problem, with any command to run. May be empty.
         retry_after_ms: Minimum delay before a retry, or 0 to leave it to the caller.
         already: The requested state already holds, so nothing is wrong and nothing changed.
         reason: A `Reason` that tells this error from others of its class. May be empty.
         names: The certificate names that were refused. An older node sends none.
 
     Attributes:
+        marked_detail: `detail` with its commands, for another message or a person to read.
+        marked_hint: The same for `hint`.
         leader: The host that can serve the request instead, if there is one.
     """
 
@@ -97,25 +102,47 @@ class MeshError(Exception):
 
     def __init__(
         self,
-        detail: str,
+        detail: Draft,
         *,
-        hint: str = "",
+        hint: Draft = "",
         retry_after_ms: int = 0,
         already: bool = False,
         reason: str = "",
         names: Sequence[str] = (),
     ) -> None:
-        super().__init__(detail)
-        self.detail = detail
-        self.hint = hint
+        self.marked_detail = Sentence(detail)
+        self.marked_hint = Sentence(hint)
+        super().__init__(self.detail)
         self.retry_after_ms = retry_after_ms
         self.already = already
         self.reason = reason
         self.names = tuple(name[:NAME_LENGTH_MAX] for name in names[:NAMES_MAX])
 
-    def to_dict(self) -> dict[str, str]:
+    @property
+    def detail(self) -> str:
+        return self.marked_detail.text
+
+    @detail.setter
+    def detail(self, text: str) -> None:
+        self.marked_detail = Sentence(text)
+
+    @property
+    def hint(self) -> str:
+        return self.marked_hint.text
+
+    @hint.setter
+    def hint(self, text: str) -> None:
+        self.marked_hint = Sentence(text)
+
+    def to_dict(self) -> dict[str, object]:
         """Return the fields that a helper process prints as JSON for the CLI."""
-        fields = {"code": self.code.value, "detail": self.detail, "hint": self.hint}
+        fields: dict[str, object] = {
+            "code": self.code.value,
+            "detail": self.detail,
+            "hint": self.hint,
+            "detail_commands": [span._asdict() for span in self.marked_detail.commands],
+            "hint_commands": [span._asdict() for span in self.marked_hint.commands],
+        }
         return fields | {"reason": self.reason} if self.reason else fields
 
 
@@ -360,7 +387,7 @@ class SettingsError(MeshError):
     cause: str = ""  # `detail` without the file's name, if it begins with that
 
     @classmethod
-    def in_source(cls, source: str, cause: str, *, hint: str) -> SettingsError:
+    def in_source(cls, source: str, cause: str, *, hint: Wording) -> SettingsError:
         error = cls(f"{source}: {cause}", hint=hint)
         error.cause = cause
         return error

@@ -14,13 +14,14 @@ from msgspec.structs import replace
 
 from broker.common.display import revocation_report
 from broker.common.errors import ConflictError, MeshError, NotFoundError
-from broker.common.text import truncate
+from broker.common.sentences import Command, Sentence, Wording
 from broker.wire.api import APIRequest
 from broker.wire.base import Reply
 from broker.wire.certificates.guests import RevokeGuest
+from broker.wire.command_spans import pack
 from broker.wire.hostname import is_dns_name
 from broker.wire.hosts.roster import RevokeMember
-from broker.wire.monitoring.problems import Problem, ProblemCode
+from broker.wire.monitoring.problems import Problem, ProblemCode, build_warning
 from broker.wire.people import end_access as wire
 from broker.wire.people.access import AccessKind
 from broker.wire.people.login import BlockPerson
@@ -64,7 +65,7 @@ def end_access(
     if unknown := set(request.keep) - _names(plan.kept):
         raise NotFoundError(
             f"cannot keep {min(unknown)[:80]!r}, which matches no access; nothing was revoked",
-            hint="check the spelling: certmesh person list",
+            hint=t"check the spelling: {Command('certmesh person list')}",
         )
     return _carry_out(primary, request, plan)
 
@@ -226,8 +227,8 @@ def _require_exact_blocks(primary: AccessBackend, chosen: tuple[Access, ...]) ->
                 raise ConflictError(
                     f"blocking {name} would also block {other}, who has used that name; "
                     "nothing was revoked",
-                    hint=f"repeat this with --also {shlex.quote(other)}; if that is someone else, "
-                    f"then run: certmesh login unblock {shlex.quote(other)}",
+                    hint=t"repeat this with --also {shlex.quote(other)}; if that is someone else, "
+                    t"then run: {Command(f'certmesh login unblock {shlex.quote(other)}')}",
                 )
 
 
@@ -249,7 +250,9 @@ def _carry_out(
         was_blocked = one.kind is AccessKind.SIGN_IN and one.name in plan.blocked
         changed |= primary.count_changes() > changes_before and not was_blocked
         if problem is not None:
-            problems.append(replace(problem, text=truncate(problem.text, PROBLEM_LENGTH_MAX)))
+            problems.append(
+                replace(problem, **pack(text=problem.marked_text.truncate(PROBLEM_LENGTH_MAX)))
+            )
         if one in plan.access and (problem is None or problem.code not in _SHORTFALLS):
             ended.append(one)
     codes = [one.code for one in problems]
@@ -268,9 +271,9 @@ def _carry_out(
 
 
 def _describe_failure(access: Access, error: MeshError) -> Problem:
-    text = f"cannot revoke the {access.what} {access.name}: {error.detail}"
-    text += f"; {error.hint}" if error.hint else ""
-    return Problem(ProblemCode.ACCESS_REMAINS, text, access.name)
+    text: Wording = f"cannot revoke the {access.what} {access.name}: {error.detail}"
+    text += Sentence(t"; {error.marked_hint}") if error.hint else ""
+    return build_warning(ProblemCode.ACCESS_REMAINS, text, access.name)
 
 
 def _revoke(

@@ -14,10 +14,11 @@ import os
 from pathlib import Path
 
 from broker.common.errors import ConflictError
+from broker.common.sentences import Command
 from broker.wire.reasons import Reason
 
 FILE_NAME = "rehearsal"
-END_COMMAND = "certmesh ca destroy --rehearsal"
+END_COMMAND = Command("certmesh ca destroy --rehearsal")
 """The option makes it harmless on the real CA, which has the same host name."""
 
 
@@ -29,6 +30,6 @@ def build_refusal(action: str) -> ConflictError:
     """Return the error for an `action`, such as "run hooks", that a rehearsal does not take."""
     return ConflictError(
         f"this node is a rehearsal of a restore, so it does not {action}; nothing was changed",
-        hint=f"use the real CA, or end the rehearsal: {END_COMMAND}",
+        hint=t"use the real CA, or end the rehearsal: {END_COMMAND}",
         reason=Reason.NODE_REHEARSAL,
     )

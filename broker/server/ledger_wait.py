@@ -66,7 +66,7 @@ class DatabaseWait:
         if service is not Service.GATEWAY or not isinstance(request, GATEWAY_REQUESTS):
             raise UnavailableError(
                 self._failure.detail,
-                hint=self._failure.hint,
+                hint=self._failure.marked_hint,
                 retry_after_ms=RETRY_MS // 2,
                 reason=Reason.LEDGER_AWAITED,
             )

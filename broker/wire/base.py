@@ -5,6 +5,7 @@ from typing import Any, override
 
 import msgspec
 
+from broker.wire.command_spans import Commands, Marked
 from broker.wire.ids import Count, Text
 
 
@@ -88,3 +89,9 @@ class ErrorReply(Reply, frozen=True, tag="fault"):
     already: bool = False
     reason: Text = ""
     names: tuple[Text, ...] = ()
+    detail_commands: Commands = None
+    hint_commands: Commands = None
+
+    marked_detail = Marked("detail")
+
+    marked_hint = Marked("hint")

@@ -10,6 +10,7 @@ import msgspec
 
 from broker.common import errors
 from broker.wire.base import Body, ErrorReply
+from broker.wire.command_spans import pack
 from broker.wire.journal.facts import AnyFact
 from broker.wire.messages import AnyEvent, ReplyEnvelope, RequestEnvelope
 
@@ -191,8 +192,7 @@ def _decode_untrusted[T](body: bytes, decoder: msgspec.msgpack.Decoder[T]) -> T:
 def convert_error_to_reply(error: errors.MeshError) -> ErrorReply:
     return ErrorReply(
         code=error.code.value,
-        detail=error.detail[:1024],
-        hint=error.hint[:1024],
+        **pack(detail=error.marked_detail.cut(1024), hint=error.marked_hint.cut(1024)),
         retry_after_ms=error.retry_after_ms,
         already=error.already,
         reason=error.reason,

@@ -8,8 +8,10 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
+from broker.common.sentences import Draft
 from broker.wire.authority.policy import Patterns
 from broker.wire.base import Body, Message, RedactedRepr, with_schema_name
+from broker.wire.command_spans import Commands, Marked, pack
 from broker.wire.hosts.roster import Domains
 from broker.wire.ids import Count, Hex, Host, Sequence, ServedState, Term, Text, UnixSeconds
 from broker.wire.people.access import Person
@@ -202,6 +204,21 @@ class DrillCheckResult(Body, frozen=True):
     detail: Text
     hint: Text = ""
     took_ms: Count = 0
+    detail_commands: Commands = None
+    hint_commands: Commands = None
+
+    marked_detail = Marked("detail")
+    marked_hint = Marked("hint")
+
+
+def build_check(
+    name: str,
+    state: Literal["ok", "warn", "fail", "skip"],
+    detail: Draft,
+    hint: Draft = "",
+    took_ms: int = 0,
+) -> DrillCheckResult:
+    return DrillCheckResult(name, state, took_ms=took_ms, **pack(detail=detail, hint=hint))
 
 
 class DrillReport(Body, frozen=True):

@@ -8,6 +8,7 @@ import msgspec
 
 from broker.wire import ids
 from broker.wire.base import Body, RedactedRepr, with_schema_name
+from broker.wire.command_spans import Commands, Marked
 from broker.wire.node import NodeEndpoint
 
 
@@ -52,6 +53,11 @@ class ProblemDocument(Body, frozen=True):
     already: bool = False
     reason: ids.Text = ""
     names: tuple[ids.Text, ...] = ()
+    detail_commands: Commands = None
+    hint_commands: Commands = None
+
+    marked_detail = Marked("detail")
+    marked_hint = Marked("hint")
 
 
 class InviteEndpoint(Body, frozen=True):

@@ -10,6 +10,7 @@ from broker.wire.certificates.deployments import Deployment
 from broker.wire.certificates.expiry_dates import ExpiringPart
 from broker.wire.cluster.backup_copies import BackupCopies
 from broker.wire.cluster.failover import StandbyListEntry
+from broker.wire.command_spans import Commands, Marked
 from broker.wire.monitoring.problems import HealthProblem
 from broker.wire.processes.watchdog import PendingProcessRestart, SupervisedProcessEntry
 from broker.wire.releases import Release
@@ -104,6 +105,9 @@ class NodeView(Reply, frozen=True, tag="node-view"):
     """Whether the node is a rehearsal of a restore, which only shows the backup's records."""
     held_copy: bool = False
     """Whether this machine signs nothing, because another runs as the same key holder."""
+    held_commands: Commands = None
+
+    marked_held = Marked("held")
 
 
 @endpoint("GET /v1/node", "Get this host's role, term and journal position.", scope="read")
@@ -244,6 +248,9 @@ class OutageToleranceView(Body, frozen=True):
     ends_first: ExpiringPart = "certificate"
     deployment: ids.Text = ""
     service: ids.Text | None = None
+    advice_commands: Commands = None
+
+    marked_advice = Marked("advice")
 
 
 class GuestsSummary(Body, frozen=True):
@@ -344,6 +351,9 @@ class StatusView(Reply, frozen=True, tag="status-view"):
     """Those that are known to run release 0.5.0 or earlier. Null if this node does."""
     features: tuple[ids.Text, ...] = ()
     """Those of `ssh` and `sign-in` that the mesh is known to use."""
+    root_key_note_commands: Commands = None
+
+    marked_root_key_note = Marked("root_key_note")
 
 
 class GetStatus(Request, frozen=True, tag="get-status"):

@@ -6,7 +6,9 @@ already have it. New code passes a code or a field, and comes here only if that 
 """
 
 import re
+from collections.abc import Iterator
 
+from broker.common.sentences import THIS_HOST, CommandSpan, Sentence
 from broker.common.text import TEXT_LENGTH_MAX
 from broker.wire.reasons import Reason
 
@@ -42,30 +44,6 @@ def strip_host(hint: str, host: str) -> str:
     return hint.removeprefix(f"on {host}: ")
 
 
-_HOST_BEFORE_COMMAND = (
-    r"(?:^\s*|[:,.] +|  |\(|\b(?:run|then|or|this) )[Oo]n (?P<host>[^,:]+)[,:]"
-    r"|\bthere\b(?! is| are)|\bon (?:the CA|the primary|that|each)\b"
-)
-_HOST_AFTER_COMMAND = (
-    r"(?:(?![,;:.](?:\s|$))[^`()\n])*?[`,]?(?: \w+)? (?:on (?P<host>(?:this )?[\w.-]*\w)|there\b)"
-)
-
-
-def infer_command_host(before: str, after: str) -> str | None:
-    """Return the host that a hint of 0.6.0 or earlier names in the prose around a command.
-
-    "" is a host without a name, as in `there`. None means that the prose names no host.
-    """
-    places = [*re.finditer(_HOST_BEFORE_COMMAND, before), re.match(_HOST_AFTER_COMMAND, after)]
-    place = next(filter(None, reversed(places)), None)
-    return None if place is None else place["host"] or ""
-
-
-def ends_with_article(before: str) -> bool:
-    """Return whether what follows is a noun, as in 0.6.0's `not a certmesh backup`."""
-    return re.search(r"\b(?:a|the) \Z", before) is not None
-
-
 def quotes_name(refusal: str, name: str) -> bool:
     """Return whether a stored refusal of the CA is about `name`, if it lists no names."""
     return repr(name) in refusal
@@ -74,6 +52,108 @@ def quotes_name(refusal: str, name: str) -> bool:
 def includes(stored: str, part: str) -> bool:
     """Return whether a stored or older message already says `part`."""
     return part in stored
+
+
+# Commands in a text that is stored, or that comes from release 0.6.0 or earlier
+
+COMMAND_NAMES = (
+    "access|acme|approval|audit|backup|bugreport|ca|cert|completion|config|dashboard|device|doctor|"
+    "down|drill|enrollment|events|hook|host|init|invite|join|leave|ledger|login|logs|notify|open|"
+    "peers|person|ps|reload|restart|review|service|ssh|standby|status|sync|token|trust|up|version|"
+    "worker|"
+    "guest|member"  # former names
+)
+"""All commands but `demo`, which needs neither a node nor root."""
+UNNAMED_HOST = "another host"
+
+# `re` compiles these on first use, so a text without a command does not pay for them.
+_START = (
+    r"(?<![^\s`(])(?<!-u )(?:sudo (?:-u \S+ )?|doas )?"
+    rf"certmesh (?=--home |--node |(?:{COMMAND_NAMES})(?![\w-]))"
+)
+_OTHER_START = r"\bsudo (?=[/\w])"
+_QUOTED = r"""(?<!\w)(?:"[^"\n]*"|'[^'\n]*')(?!\w)"""
+_ARGUMENTS = r"(?:(?![,;:.](?:\s|$))[^`()\n])*"
+_REST = rf"(?P<arguments>{_ARGUMENTS})(?:, on (?P<host>(?:the |this )?[\w.-]*\w)(?=$|;|\)))?"
+_LABEL = r"(?:^\s*|[:,.] +|  |\(|\b(?:run|then|or) )[Oo]n (?P<host>[^,:]+): +"
+_HOST_BEFORE = (
+    r"(?:^\s*|[:,.] +|  |\(|\b(?:run|then|or|this) )[Oo]n (?P<host>[^,:]+)[,:]"
+    r"|\bthere\b(?! is| are)|\bon (?:the CA|the primary|that|each)\b"
+)
+_HOST_AFTER = rf"{_ARGUMENTS}?[`,]?(?: \w+)? (?:on (?P<host>(?:this )?[\w.-]*\w)|there\b)"
+
+
+def read_commands(text: str) -> Sentence:
+    """Find the commands in a text that has lost their spans, or never had any.
+
+    A command is `certmesh` and then one of `COMMAND_NAMES`, `--home` or `--node`, or any program
+    after `sudo`. It begins a word, and runs to the next punctuation, backtick or parenthesis. Text
+    in quotes is not a command, and neither is a path such as `/usr/bin/certmesh sync`.
+
+    `COMMAND, on HOST` applies to one command. `on HOST: ` applies until the next such label or
+    semicolon, and at the start of a text also to the commands that name no other host.
+    """
+    spans = [span for span, _ in _iter_commands(text)]
+    limits = [*(span.start for span in spans), len(text)][1:]
+    return Sentence(
+        text,
+        (
+            span if span.end <= limit else span._replace(end=limit, is_host_after=False)
+            for span, limit in zip(spans, limits, strict=True)
+        ),
+    )
+
+
+def name_host(text: str, host: str) -> str:
+    """Put `on HOST: ` before the first command of each clause that names no other host."""
+    parts = []
+    position = 0
+    named_clause = None
+    for span, is_own in _iter_commands(text):
+        before = text[: span.start]
+        clause = before.count("; ")
+        if is_own and span.host in {"", *THIS_HOST} and clause != named_clause:
+            named_clause = clause
+            tick = "`" if before.endswith("`") else ""
+            lead = before.removesuffix(tick or f"on {span.host}: ")
+            parts += [lead[position:], f"on {host}: {tick}"]
+            position = span.start
+    return "".join(parts) + text[position:]
+
+
+def _iter_commands(text: str) -> Iterator[tuple[CommandSpan, bool]]:
+    """Yield each command, and whether it is certmesh's. A span may run into the next one."""
+    if "certmesh " not in text and "sudo " not in text:
+        return
+    for found in re.finditer(f"{_QUOTED}|(?P<own>{_START})|(?P<other>{_OTHER_START})", text):
+        before = text[: found.start()]
+        is_noun = re.search(r"\b(?:a|the) \Z", before)  # as in `not a certmesh backup`
+        if not found.lastgroup or is_noun:
+            continue
+        after = text[found.end() :]
+        rest = re.match(_REST, after)
+        assert rest is not None, "the pattern matches an empty string"
+        host = rest["host"] or _find_host(before, after)
+        end = found.end() + len(rest["arguments"])
+        yield CommandSpan(found.start(), end, host, bool(rest["host"])), bool(found["own"])
+
+
+def _find_host(before: str, after: str) -> str:
+    """Return the host that the text on either side of a command names, or ""."""
+    clause = before.rpartition("; ")[2]
+    label = next(reversed(list(re.finditer(_LABEL, clause))), None)
+    host = infer_command_host(clause[label.end() if label else 0 :], after)
+    if not host and label:
+        host = label["host"]
+    sender = re.match(r"on (?P<host>[\w.-]+): ", before)  # a whole message from another host
+    return sender["host"] if sender and host in {"", *THIS_HOST} else host
+
+
+def infer_command_host(before: str, after: str) -> str:
+    """Return the host that a hint of 0.6.0 or earlier names in the prose around a command."""
+    places = [*re.finditer(_HOST_BEFORE, before), re.match(_HOST_AFTER, after)]
+    place = next(filter(None, reversed(places)), None)
+    return "" if place is None else place["host"] or UNNAMED_HOST
 
 
 # The status of an older broker

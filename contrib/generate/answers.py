@@ -24,8 +24,9 @@ from broker.cli.node.service_dns import DNSNote
 from broker.cli.revocation import site_states
 from broker.common.certfiles.describe import Description
 from broker.common.display.name_resolution import NameResolution
+from broker.common.sentences import Wording
 from broker.common.units import UnixSeconds
-from broker.wire import console_api, node
+from broker.wire import command_spans, console_api, node
 from broker.wire.authority import ca, cross_sign_and_migrate, policy, rollover
 from broker.wire.authority import key_slots as slot
 from broker.wire.certificates import acme, guests, inventory, phone_link
@@ -554,7 +555,7 @@ def _get_json_output_fields(view: type[msgspec.Struct]) -> Fields:
     hints = get_type_hints(view)
     fields = {}
     for field in msgspec.structs.fields(view):
-        if (view, field.name) in OMITTED_FIELDS:
+        if (view, field.name) in OMITTED_FIELDS or command_spans.holds_places(field.name, view):
             continue
         hint = hints[field.name]
         if field.name.endswith("_ms"):
@@ -572,6 +573,8 @@ def _convert_to_json_output_struct(view: type[msgspec.Struct]) -> type[msgspec.S
 
 def _convert_to_json_output_type(hint: Any) -> Any:
     """Return the type that represents `hint` in JSON output."""
+    if hint is Wording:
+        return str
     if isinstance(hint, type) and issubclass(hint, msgspec.Struct):
         return _convert_to_json_output_struct(hint)
     origin = get_origin(hint)

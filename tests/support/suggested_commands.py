@@ -36,15 +36,6 @@ def find_commands_in_sources() -> Iterator[tuple[str, str]]:
             yield from _find_commands_in_module(path)
 
 
-def find_lines_that_mention_certmesh() -> Iterator[tuple[str, str]]:
-    """Yield (location, line) for each such line of a source string, other than a docstring."""
-    for path in sorted((*ROOT.glob("broker/**/*.py"), *ROOT.glob("workers/**/*.py"))):
-        for location, node in _iter_nodes(path):
-            for line in _get_string_literal_text(node).splitlines():
-                if "certmesh " in line:
-                    yield location, line
-
-
 def find_commands_in_documents() -> Iterator[tuple[str, str]]:
     """Yield (location, arguments) for each command in the docs, alerts and templates."""
     documents = (*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), *ROOT.glob("contrib/*/*.yml"))
@@ -153,7 +144,7 @@ def _option_flags_by_name(params: Sequence[click.Parameter]) -> dict[str, bool]:
     } | {"--help": True}
 
 
-def _iter_nodes(path: Path) -> Iterator[tuple[str, ast.AST]]:
+def iter_nodes(path: Path) -> Iterator[tuple[str, ast.AST]]:
     """Yield (location, node), except for docstrings and the parts of a longer string."""
     nodes = list(ast.walk(ast.parse(path.read_text(encoding="utf-8"))))
     name = path.relative_to(ROOT)
@@ -165,10 +156,10 @@ def _iter_nodes(path: Path) -> Iterator[tuple[str, ast.AST]]:
 
 
 def _find_commands_in_module(path: Path) -> Iterator[tuple[str, str]]:
-    for location, node in _iter_nodes(path):
+    for location, node in iter_nodes(path):
         if isinstance(node, ast.Call) and _is_command_builder(node.func) and node.args:
-            yield location, _extract_first_clause(_get_string_literal_text(node.args[0]))
-        for line in _get_string_literal_text(node).splitlines():
+            yield location, _extract_first_clause(get_string_literal_text(node.args[0]))
+        for line in get_string_literal_text(node).splitlines():
             for advice in _find_suggested_commands(line):
                 yield location, advice
 
@@ -180,20 +171,20 @@ def _is_command_builder(function: ast.expr) -> bool:
 
 def _iter_string_operands(node: ast.AST) -> Iterator[ast.AST]:
     """Yield the operands of an f-string or concatenation, which are checked as a whole."""
-    if isinstance(node, ast.JoinedStr):
+    if isinstance(node, ast.JoinedStr | ast.TemplateStr):
         yield from node.values
     elif isinstance(node, ast.BinOp):
         yield from (node.left, node.right)
 
 
-def _get_string_literal_text(node: ast.AST) -> str:
+def get_string_literal_text(node: ast.AST) -> str:
     if isinstance(node, ast.Constant) and isinstance(node.value, str):
         return re.sub(r"\{\w*\}", PLACEHOLDER, node.value)
-    if isinstance(node, ast.JoinedStr):
-        return "".join(_get_string_literal_text(part) or PLACEHOLDER for part in node.values)
+    if isinstance(node, ast.JoinedStr | ast.TemplateStr):
+        return "".join(get_string_literal_text(part) or PLACEHOLDER for part in node.values)
     if isinstance(node, ast.BinOp) and isinstance(node.op, ast.Add):
         return "".join(
-            _get_string_literal_text(part) or PLACEHOLDER for part in (node.left, node.right)
+            get_string_literal_text(part) or PLACEHOLDER for part in (node.left, node.right)
         )
     return ""
 

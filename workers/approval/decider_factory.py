@@ -69,7 +69,7 @@ def resolve_operator_name(configured: str) -> str:
     try:
         return format_operator(account.name, configured)
     except MalformedMessageError as error:
-        raise SettingsError(f"approval.operator: {error.detail}", hint=error.hint) from None
+        raise SettingsError(f"approval.operator: {error.detail}", hint=error.marked_hint) from None
 
 
 def _make_webhook_decider(

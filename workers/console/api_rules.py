@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from broker.common.errors import ForbiddenError, MalformedMessageError, UnavailableError
+from broker.common.sentences import Command
 from broker.common.settings.advertised_addresses import join_host_port
 from broker.common.settings.sections import HookSettings
 from broker.common.text import normalize_text
@@ -62,12 +63,13 @@ def build_invite_with_secret(view: InviteView, secret: str) -> console_api.Invit
     """
     if view.primary is not None and not view.primary.addresses:
         raise UnavailableError(
-            "this host has no address that other machines can reach", hint="certmesh doctor"
+            "this host has no address that other machines can reach",
+            hint=Command("certmesh doctor"),
         )
     if view.primary is None or not view.pin:
         raise UnavailableError(
             "the broker does not know the primary's address yet",
-            hint="try again when `certmesh status` shows a primary",
+            hint=t"try again when `{Command('certmesh status')}` shows a primary",
         )
     ticket = InviteTicket(
         addresses=view.primary.addresses,

@@ -9,6 +9,7 @@ from pathlib import Path
 from broker.common import path_checks
 from broker.common.errors import ForbiddenError, NotFoundError
 from broker.common.runtime.paths import Paths
+from broker.common.sentences import Command
 from broker.common.settings.hooks import (
     HOOK_FILE_TIMEOUT_MS,
     STAGES,
@@ -109,7 +110,9 @@ class LocalNodeAPIHandler:
         name = request.get_typed_body(wire.RunHookTestBody).hook
         match = next((hook for hook in load_hooks(self._paths).hooks if hook.name == name), None)
         if match is None:
-            raise NotFoundError(f"this host has no hook named {name}", hint="certmesh hook list")
+            raise NotFoundError(
+                f"this host has no hook named {name}", hint=Command("certmesh hook list")
+            )
         return match
 
     async def list_hook_runs(self, request: HTTPRequest, _broker: BrokerRequester) -> HTTPResponse:
@@ -125,7 +128,8 @@ def _require_right_to_set_host_owner(caller: Caller) -> None:
     if caller.lacks_admin_scope or (caller.is_token_or_session and not caller.by_page):
         raise ForbiddenError(
             "this caller cannot give a host an owner",
-            hint="omit the owner, or run on a CA host: certmesh invite create HOST --owner PERSON",
+            hint=t"omit the owner, or run "
+            t"{Command('certmesh invite create HOST --owner PERSON', on='a CA host')}",
         )
 
 

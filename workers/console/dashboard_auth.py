@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from broker.common.clock import boottime_ms
 from broker.common.errors import BadCredentialError, ForbiddenError, MeshError, SettingsError
+from broker.common.sentences import Command, Wording
 from broker.common.units import Millis
 from broker.wire.base import Ack
 from broker.wire.people.dashboard import (
@@ -72,7 +73,7 @@ def has_scope(scopes: Collection[str], required: RouteScope) -> bool:
 
 
 def require_scope_for_route(
-    holder: str, scopes: Collection[str], required: RouteScope, command: str
+    holder: str, scopes: Collection[str], required: RouteScope, command: Wording
 ) -> None:
     """Check that a token or session has the scope that a route requires.
 
@@ -93,7 +94,7 @@ def require_scope_for_route(
         )
     if not has_scope(scopes, required):
         raise ForbiddenError(
-            f"{holder} lacks the {required} scope", hint=f"{command} --scope {required}"
+            f"{holder} lacks the {required} scope", hint=t"{command} --scope {required}"
         )
 
 
@@ -117,12 +118,16 @@ class APITokenAuthenticator:
         if _TOKEN.fullmatch(credentials.bearer) is None:
             raise BadCredentialError(
                 "this port requires an API token",
-                hint="certmesh token create NAME; send it as `Authorization: Bearer cmt_...`",
+                hint=t"{Command('certmesh token create NAME')}; send it as `Authorization: Bearer "
+                t"cmt_...`",
             )
         request = AuthenticateAPIToken(hash_token(credentials.bearer), caller.source)
         view = await self._broker.ask(request, TokenView)
         require_scope_for_route(
-            f"token {view.name}", view.scopes, credentials.scope, "certmesh token create NAME"
+            f"token {view.name}",
+            view.scopes,
+            credentials.scope,
+            Command("certmesh token create NAME"),
         )
         return replace(
             caller,
@@ -182,11 +187,11 @@ class DashboardAuthenticator:
             return caller
         by_certificate = session is None
         holder = "this session"
-        command = "certmesh open"
+        command = Command("certmesh open")
         if session is None:
             person, session = await self._authenticate_certificate(credentials)
             holder = person
-            command = f"certmesh dashboard grant {person}"
+            command = Command(f"certmesh dashboard grant {person}")
         else:
             await self._check_session(session, changes=credentials.changes)
         check_same_origin(credentials, "https" if self._sessions.https else "http")
@@ -217,7 +222,7 @@ class DashboardAuthenticator:
         """Return the person and the scopes. Nothing is cached, so a revocation applies at once."""
         if not self._sessions.server_names:
             raise BadCredentialError(
-                "this port requires a browser session", hint="certmesh open --https"
+                "this port requires a browser session", hint=Command("certmesh open --https")
             )
         request = _read_client_certificate(credentials.tls)
         _require_own_site(credentials, self._sessions.server_names)
@@ -230,7 +235,7 @@ def _read_client_certificate(tls: ssl.SSLObject | None) -> AuthenticateDashboard
     """Identify the certificate that the TLS handshake has verified."""
     if tls is None or (der := tls.getpeercert(binary_form=True)) is None:
         raise BadCredentialError(
-            "no client certificate was presented", hint="certmesh dashboard grant PERSON"
+            "no client certificate was presented", hint=Command("certmesh dashboard grant PERSON")
         )
     from cryptography import x509  # noqa: PLC0415 (only the HTTPS listener needs it)
 
@@ -244,7 +249,7 @@ def _require_own_site(credentials: RequestCredentials, names: Collection[str]) -
     if match is None or match["name"].strip("[]").lower().removesuffix(".") not in names:
         raise ForbiddenError(
             "this port only accepts requests addressed to a name in the node's certificate",
-            hint="use the URL from certmesh dashboard list",
+            hint=t"use the URL from {Command('certmesh dashboard list')}",
         )
     if credentials.is_embedded or credentials.origin not in ("", f"https://{credentials.host}"):
         raise ForbiddenError(

@@ -13,6 +13,7 @@ from broker.common import errors
 from broker.common.clock import boottime_ms
 from broker.common.runtime.metrics import MetricsRecorder
 from broker.common.runtime.paths import Paths
+from broker.common.sentences import Command, Sentence, assign_host
 from broker.wire import codec
 from broker.wire.authority.rollover import GetRollover
 from broker.wire.base import Ack, Reply, Request
@@ -147,7 +148,8 @@ class ForwardingClient:
             if unknown and boottime_ms() >= deadline_ms:
                 raise errors.DeadlineError(
                     unknown,
-                    hint="the outcome is unknown; before you try again, see: certmesh audit show",
+                    hint=t"the outcome is unknown; before you try again, see: "
+                    t"{Command('certmesh audit show')}",
                 )
             await asyncio.sleep(RETRY_DELAY_S)
 
@@ -214,7 +216,9 @@ class ForwardingClient:
             is_transient = isinstance(error, errors.BusyError)
             raise _NotForwardedError(error.detail, is_transient=is_transient) from None
         except errors.StorageError as error:
-            error.detail = f"on the primary, {primary.host}: {error.detail}"
+            error.marked_detail = f"on the primary, {primary.host}: " + assign_host(
+                primary.host, error.marked_detail
+            )
             raise
         except errors.MeshError as error:
             raise _OutcomeUnknownError(
@@ -237,12 +241,12 @@ def _add_reason(
 ) -> errors.NotPrimaryError:
     if not failure.reason:
         return refusal
-    hint = refusal.hint
+    hint = refusal.marked_hint
     reason = refusal.reason
     if isinstance(failure, _PrimaryUnreachableError):
-        hint = (
-            "if the primary is running, run this command there; otherwise try again once a "
-            "standby has taken over: certmesh standby list"
+        hint = Sentence(
+            t"if the primary is running, run this command there; otherwise try again once a "
+            t"standby has taken over: {Command('certmesh standby list')}"
         )
         reason = Reason.PRIMARY_UNREACHABLE
     return errors.NotPrimaryError(

@@ -28,7 +28,7 @@ def build_login_routes(paths: Paths, outbound: OutboundSettings) -> tuple[routes
         try:
             config, warnings = await provider.ask(lambda p: p.test(wanted))
         except PeerUnreachableError as error:  # to the CLI, that would mean another node
-            raise ConflictError(error.detail, hint=error.hint) from None
+            raise ConflictError(error.detail, hint=error.marked_hint) from None
         change = routes.validate_request(wire.EnableLogin(config, operator))
         answer = await broker.ask(change, wire.LoginChanged)
         return routes.make_json_response(

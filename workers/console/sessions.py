@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from broker.common.clock import wall_clock_s
 from broker.common.errors import BadCredentialError
+from broker.common.sentences import Command
 from broker.common.units import Millis, UnixSeconds
 from broker.wire.base import RedactedRepr
 from broker.wire.ids import Scope
@@ -80,7 +81,7 @@ class SessionStore:
         if link_session is None or now_ms >= link_session.ends_ms:
             raise BadCredentialError(
                 "this link was already used or is more than two minutes old",
-                hint="run `certmesh open` to get a new one",
+                hint=t"run `{Command('certmesh open')}` to get a new one",
                 reason=Reason.LOGIN_LINK_EXPIRED,
             )
         return _store_under_new_secret(

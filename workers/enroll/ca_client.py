@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from broker.common.errors import MeshError, PeerUnreachableError, PinMismatchError
 from broker.common.host.remote_clock import RemoteTime, fetch_remote_time
+from broker.common.sentences import Command
 from broker.wire.hosts.enrollment import JoinAnswer, PublicMeshInfoReply
 from broker.wire.mesh_api import JoinBody
 from broker.wire.node import NodeEndpoint
@@ -187,8 +188,8 @@ def find_ca_with_pinned_root(target: JoinTarget) -> CAClient:
     tried = "; ".join(item.detail for item in failures)
     raise PeerUnreachableError(
         f"cannot reach the CA at any of its addresses: {tried or 'the invite lists none'}",
-        hint="check that the CA is running (on the CA: certmesh status), that its firewall allows "
-        f"port {target.port}, and that this host is on the same network",
+        hint=t"check that the CA is running ({Command('certmesh status', on='the CA')}), that its "
+        t"firewall allows port {target.port}, and that this host is on the same network",
     )
 
 

@@ -4,6 +4,7 @@ import ssl
 
 from broker.common.clock import boottime_ms, wall_clock_s
 from broker.common.errors import CALockedError, MeshError, PeerUnreachableError
+from broker.common.sentences import Command
 from broker.wire.hosts.roster import TrustBundleContents
 from broker.wire.node import NodeEndpoint
 from broker.wire.reasons import Reason
@@ -40,7 +41,8 @@ class KeyHolderVerifier:
         if not raw:
             raise CALockedError(
                 "the server has no signed list of CA hosts yet, so no secret was sent",
-                hint="unlock the CA (on the CA: certmesh ca unlock), then join again",
+                hint=t"unlock the CA ({Command('certmesh ca unlock', on='the CA')}), then join "
+                t"again",
             )
         self._bundle_server = parse_certificate(leaf, "server certificate")
         self._body = self._fetch_newest_trust_bundle(

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from broker.common import errors
 from broker.common.display.formatting import format_rfc3339
 from broker.common.runtime.exit_codes import Exit
+from broker.common.sentences import Command
 from broker.common.units import UnixSeconds
 from broker.wire.hosts.enrollment import JoinAnswer
 from broker.wire.hosts.invite import decode_invite, is_for_host, is_pattern
@@ -180,7 +181,8 @@ def build_join_target(request: EnrollRequest, host: str) -> JoinTarget:
     if not request.pin:
         raise errors.MalformedMessageError(
             "joining with a TOTP code requires the CA's fingerprint",
-            hint="pass the fingerprint with --pin; to see it, on the CA: certmesh ca show",
+            hint=t"pass the fingerprint with --pin; to see it, "
+            t"{Command('certmesh ca show', on='the CA')}",
         )
     address, port = parse_ca_url(request.url)
     return JoinTarget((address,), port, request.pin, None, host, request.sans, "totp", request.totp)
@@ -208,7 +210,8 @@ def check_clock_skew_and_invite_expiry(
         arguments = f"'{target.pattern}' --uses N" if target.pattern else target.host
         raise errors.InviteExpiredError(
             f"this invite for {target.pattern or target.host} expired {now - target.until} s ago",
-            hint=f"to create a new one, on the CA: certmesh invite create {arguments}",
+            hint=t"to create a new one, "
+            t"{Command(f'certmesh invite create {arguments}', on='the CA')}",
         )
     return f"{clocks}; one of the clocks is wrong" if local_time - now >= MAX_CLOCK_AHEAD_S else ""
 
@@ -219,8 +222,8 @@ def _build_join_target_from_invite(
     if not is_for_host(ticket.host, host):
         raise errors.NameNotAllowedError(
             f"this invite is for {ticket.host}, but this host is {host}; it was not sent",
-            hint=f"use --node-name {ticket.host.replace('*', 'NAME')}, or get a new invite. On "
-            f"the CA: certmesh invite create {host}",
+            hint=t"use --node-name {ticket.host.replace('*', 'NAME')}, or get a new invite; "
+            t"{Command(f'certmesh invite create {host}', on='the CA')}",
         )
     name = None if ticket.server_name in {"", UNKNOWN_SERVER} else ticket.server_name
     sans = request.sans or ticket.sans

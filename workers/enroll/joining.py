@@ -19,13 +19,14 @@ from broker.common.display.wordlist import load_wordlist
 from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.files import ensure_private_directory, write_atomic
 from broker.common.runtime.paths import Paths
+from broker.common.sentences import Command, on_host
 from broker.common.settings.advertised_addresses import choose_advertised_addresses
 from broker.common.settings.sections import Settings
 from broker.wire.checksummed_json import encode_with_checksum
 from broker.wire.hostname import is_dns_name
 from broker.wire.hosts.enrollment import JoinAnswer
 from broker.wire.hosts.verification_words import derive_verification_words
-from broker.wire.monitoring.problems import Problem, ProblemCode, list_texts
+from broker.wire.monitoring.problems import Problem, ProblemCode, build_warning, list_texts
 from broker.wire.node import Membership, NodeEndpoint
 from broker.wire.routes import mesh_routes
 from workers.enroll import join_rules
@@ -79,7 +80,8 @@ class JoinAttempt:
         if load_membership(self._paths) is not None and not request.dry_run:
             self._tickets.remove()
             raise errors.MeshExistsError(
-                "this host already belongs to a mesh", hint="see `certmesh status`"
+                "this host already belongs to a mesh",
+                hint=t"see `{Command('certmesh status')}`",
             )
         host = _validate_host_name(
             request.host or self._settings.node.name or get_short_host_name()
@@ -156,8 +158,11 @@ class JoinAttempt:
         if ticket is None and target.method == "totp" and not mesh.open:
             raise errors.EnrollmentClosedError(
                 "TOTP enrollment is closed; the code was not sent",
-                hint="on the CA: certmesh enrollment open, or "
-                f"certmesh invite create {target.host}",
+                hint=on_host(
+                    "the CA",
+                    t"{Command('certmesh enrollment open')}, or "
+                    t"{Command(f'certmesh invite create {target.host}')}",
+                ),
             )
         return self._request_and_install_certificate(ca, ticket)
 
@@ -278,7 +283,7 @@ class JoinAttempt:
             ProblemCode.CLOCK_SKEWED: self._clock_warning,
             ProblemCode.NODE_CONNECTION_FAILED: self._test_mtls_connection_to_primary(membership),
         }
-        problems = [Problem(code, text) for code, text in warnings.items() if text]
+        problems = [build_warning(code, text) for code, text in warnings.items() if text]
         self._emit(_build_join_success_message(membership, answer, problems))
         return Exit.OK
 
@@ -337,8 +342,5 @@ def _build_join_success_message(
         "server_name": membership.server_name,
     }
     warning = "; ".join(list_texts(problems))
-    return (
-        {**message, "warning": warning, "problems": msgspec.to_builtins(problems)}
-        if problems
-        else message
-    )
+    listed = [{"code": one.code, "text": one.text, "subject": one.subject} for one in problems]
+    return {**message, "warning": warning, "problems": listed} if problems else message

@@ -20,13 +20,14 @@ from broker.common.certfiles.x509_fields import (
     get_sans,
 )
 from broker.common.errors import BundleRejectedError, MeshError
+from broker.common.sentences import Command, on_host
 from broker.wire.codec import decode_untagged_struct
 from broker.wire.hosts.roster import BUNDLE_LABEL, KeyHolder, SignedTrustBundle, TrustBundleContents
 from broker.wire.node import NodeEndpoint
 from workers.shared.certificates import leaf_validation
 
-REJECTED_HINT = (
-    "this address may not belong to the CA; on the CA: certmesh status, then certmesh doctor"
+REJECTED_HINT = "this address may not belong to the CA; " + on_host(
+    "the CA", t"{Command('certmesh status')}, then {Command('certmesh doctor')}"
 )
 
 

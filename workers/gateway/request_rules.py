@@ -3,6 +3,7 @@
 import re
 
 from broker.common import errors
+from broker.common.sentences import Command
 from broker.common.units import UnixSeconds
 from broker.wire.cluster.replication import JournalPageReply
 from broker.wire.hosts.enrollment import JoinAnswer
@@ -29,7 +30,7 @@ def check_peer_certificate_not_expired(peer: AuthenticatedPeer, now: UnixSeconds
     if now > peer.not_after:
         raise errors.NotAMemberError(
             "the client certificate has expired",
-            hint="on that host: certmesh cert renew, or join again",
+            hint=t"{Command('certmesh cert renew', on='that host')}, or join again",
         )
 
 

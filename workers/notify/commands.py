@@ -7,6 +7,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from broker.common.display import hints
+from broker.wire import released_wording
 from broker.wire.monitoring.notifications import Notification
 
 LOGIN_UID_MIN = 1000
@@ -25,5 +26,11 @@ def adapt(notice: Notification, shell: hints.Shell) -> Notification:
     """Adapt the hint, and also the detail unless it may be the output of another host."""
     shell = shell._replace(host=notice.node)
     if notice.subject in {"", notice.node}:
-        notice = replace(notice, detail=hints.adapt(notice.detail, shell, name_own_host=True))
-    return replace(notice, hint=hints.adapt(notice.hint, shell, name_own_host=True))
+        notice = replace(notice, detail=_adapt_stored(notice.detail, shell))
+    return replace(notice, hint=_adapt_stored(notice.hint, shell))
+
+
+def _adapt_stored(text: str, shell: hints.Shell) -> str:
+    """The outbox stores only text. Its reader is at no host, so each command gets one."""
+    adapted = hints.adapt(released_wording.read_commands(text), shell).text
+    return released_wording.name_host(adapted, shell.host) if shell.host else adapted

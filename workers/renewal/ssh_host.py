@@ -124,7 +124,7 @@ class SSHHostMaintainer:
         if not setup.is_complete or not usage.problem or (report.detail and not is_ignored):
             return report
         state = "stale" if is_ignored and report.state != "failed" else report.state
-        return _mark_stale(_add_fault(replace(report, state=state), usage.problem, usage.hint))
+        return _mark_stale(_add_fault(replace(report, state=state), usage.problem, str(usage.hint)))
 
     def _get_values_that_trigger_recheck(
         self, setup: SSHSetup, view: SSHTrustView, serial: str

@@ -4,6 +4,7 @@ import functools
 
 from broker.common.errors import MalformedMessageError, NoMeshError
 from broker.common.runtime.paths import Paths
+from broker.common.sentences import Command
 from broker.wire.checksummed_json import verify_checksum
 from broker.wire.json_files import decode_json
 from broker.wire.node import Membership
@@ -24,7 +25,8 @@ def load_membership(paths: Paths) -> Membership | None:
     except MalformedMessageError as error:
         raise NoMeshError(
             f"{paths.membership} is damaged ({error.detail})",
-            hint="a running broker restores this file; check its state with `certmesh ps`",
+            hint=t"a running broker restores this file; check its state with "
+            t"`{Command('certmesh ps')}`",
         ) from None
 
 

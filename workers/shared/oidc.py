@@ -21,7 +21,7 @@ from broker.common.duration import format_duration_floor
 from broker.common.errors import ConflictError, MalformedMessageError, PeerUnreachableError
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import OutboundSettings
-from broker.wire.monitoring.problems import Problem, ProblemCode
+from broker.wire.monitoring.problems import Problem, ProblemCode, build_warning
 from broker.wire.people.login import REDIRECT_URI, LoginConfig
 from workers.shared.peers import external_post
 from workers.shared.peers.abortable_sockets import OpenSockets
@@ -112,13 +112,13 @@ class OIDCProvider:
         scopes = config.scopes or ("email", *offered)
         config = replace(config, scopes=tuple(dict.fromkeys(("openid", *scopes))))
         warnings = [
-            Problem(ProblemCode.LOGIN_UNTESTED, f"{doubt[:900]}; sign in once to test it")
+            build_warning(ProblemCode.LOGIN_UNTESTED, f"{doubt[:900]}; sign in once to test it")
             for test in (self._start_authorization, self._redeem_unknown_code, _check_groups_claim)
             if (doubt := test(metadata, config))
         ]
         if not metadata.device_authorization_endpoint:
             warnings.append(
-                Problem(
+                build_warning(
                     ProblemCode.LOGIN_NO_DEVICE_FLOW,
                     "the provider has no device flow, so `step` cannot use --console",
                 )
@@ -127,7 +127,7 @@ class OIDCProvider:
             skew_s = abs(int(parsedate_to_datetime(self._date).timestamp()) - wall_clock_s())
             if skew_s > CLOCK_WARNING_S:
                 warnings.append(
-                    Problem(
+                    build_warning(
                         ProblemCode.LOGIN_CLOCK_SKEWED,
                         f"the provider's clock differs from this machine's by "
                         f"{format_duration_floor(skew_s)}, so its tokens may be refused",

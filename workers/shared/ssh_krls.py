@@ -36,7 +36,7 @@ def update_krls(ctx: WorkerContext, setup: SSHSetup) -> SSHTrustView:
     except OSError as error:
         raise StorageError(
             f"cannot write the revocation lists in {openssh.LIVE_DIR}: {error.strerror}",
-            hint=f"check the free space, then: {openssh.ENABLE_HINT}",
+            hint=t"check the free space, then: {openssh.ENABLE_HINT}",
         ) from None
     return view
 
@@ -48,7 +48,7 @@ def _require_same_mesh(ctx: WorkerContext, setup: SSHSetup, view: SSHTrustView) 
     if mesh is None or not setup.belongs_to(mesh.mesh_id, view.list_mesh_pins()):
         raise ConflictError(
             "OpenSSH still trusts the CA of another mesh, whose revocations no longer arrive",
-            hint=f"{openssh.DISABLE_HINT}; {openssh.ENABLE_HINT}",
+            hint=t"{openssh.DISABLE_HINT}; {openssh.ENABLE_HINT}",
         )
 
 

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from broker.common.display.acme_address import DEFAULT_ACME_PORT
 from broker.common.display.dns_records import format_address_record
 from broker.common.host.addresses import normalize_ip, resolve_name
+from broker.common.sentences import Command, Sentence, Wording
 from broker.common.settings.advertised_addresses import filter_ip_literals
 from broker.wire.certificates.acme import ACMEEndpointsView
 
@@ -21,7 +22,7 @@ class DNSProblem(NamedTuple):
     """A wrong or missing record. `omitted_host` is the key holder that lacks one, if any."""
 
     detail: str
-    hint: str
+    hint: Wording
     omitted_host: str = ""
 
 
@@ -45,7 +46,9 @@ def compare_dns_records(
         resolved: The addresses that the name resolves to.
         holder_addresses: The addresses of each key holder, by host name.
     """
-    syntax_hint = "certmesh acme show prints the record in your DNS server's syntax"
+    syntax_hint = Sentence(
+        t"{Command('certmesh acme show')} prints the record in your DNS server's syntax"
+    )
     if not resolved:
         detail = (
             f"{name} does not resolve on this machine, so ACME clients may fail to resolve it too"
@@ -55,13 +58,15 @@ def compare_dns_records(
             for addresses in holder_addresses.values()
             if addresses
         )
-        yield DNSProblem(detail, f"add {records} to your DNS server; {syntax_hint}")
+        yield DNSProblem(detail, Sentence(t"add {records} to your DNS server; {syntax_hint}"))
         return
     for host, addresses in holder_addresses.items():
         if addresses and resolved.isdisjoint(addresses):
             detail = MISSING_RECORD.format(name=name, host=host)
             record = format_address_record(name, addresses[0])
-            yield DNSProblem(detail, f"add {record} to your DNS server; {syntax_hint}", host)
+            yield DNSProblem(
+                detail, Sentence(t"add {record} to your DNS server; {syntax_hint}"), host
+            )
     for address in sorted(resolved.difference(*holder_addresses.values())):
         detail = f"{name} also resolves to {address}, which is not a CA host"
         yield DNSProblem(
@@ -70,10 +75,11 @@ def compare_dns_records(
         )
 
 
-def format_enable_acme_hint(port: int) -> str:
+def format_enable_acme_hint(port: int) -> Wording:
     """Return a hint that explains how to enable the ACME endpoint on a node."""
-    hint = "on that host: certmesh acme enable"
-    return hint if port in {0, DEFAULT_ACME_PORT} else f"{hint} --port {port}"
+    if port in {0, DEFAULT_ACME_PORT}:
+        return Command("certmesh acme enable", on="that host")
+    return Command(f"certmesh acme enable --port {port}", on="that host")
 
 
 def _resolve_addresses(addresses: tuple[str, ...]) -> tuple[str, ...]:

@@ -19,6 +19,7 @@ from broker.cli.api import exchange
 from broker.cli.terminal.progress import show_progress
 from broker.common import errors
 from broker.common.clock import boottime_ms
+from broker.common.sentences import Wording
 from broker.wire import api, reasons, released_wording
 from broker.wire.base import Reply
 from broker.wire.mesh_api import ProblemDocument
@@ -243,7 +244,7 @@ def build_error_from_response(status: int, raw: bytes, retry_after: str = "") ->
         code = errors.ErrorCode(problem.code)
     except msgspec.MsgspecError, ValueError, RecursionError:
         return errors.InternalError(f"the admin API returned HTTP {status} without error details")
-    hint = problem.hint
+    hint: Wording = problem.marked_hint
     reason = problem.reason or released_wording.infer_reason(code, problem.detail, problem.hint)
     # The broker's hint gives the primary's address, which helps a worker but not an operator.
     if problem.primary is not None and (not hint or reason == reasons.Reason.PRIMARY_ELSEWHERE):
@@ -255,7 +256,7 @@ def build_error_from_response(status: int, raw: bytes, retry_after: str = "") ->
     if wait_ms and not hint:
         hint = f"try again in {wait_ms // 1000} s"
     error = errors.map_error_codes_to_classes()[code](
-        problem.detail,
+        problem.marked_detail,
         hint=hint,
         retry_after_ms=wait_ms,
         already=problem.already,

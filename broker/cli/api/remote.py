@@ -15,6 +15,7 @@ from broker.cli.api.client import APIClient
 from broker.cli.terminal import user_input
 from broker.cli.user_files import expand_user_path
 from broker.common.errors import BadCredentialError, FileRejectedError, MeshError, UnavailableError
+from broker.common.sentences import Command, Sentence
 from broker.common.text import decode_text, remove_whitespace
 from broker.wire.base import RedactedRepr
 
@@ -59,7 +60,7 @@ class TCPAPIClient(APIClient):
 
 
 def _read_token(file: Path) -> str:
-    hint = "to create a token, on that node: certmesh token create"
+    hint = Sentence(t"to create a token, {Command('certmesh token create', on='that node')}")
     try:
         token = remove_whitespace(decode_text(user_input.read_bytes(file, TOKEN_BYTES_MAX)))
         token.encode("ascii")

@@ -7,6 +7,7 @@ from contextlib import suppress
 from broker.cli.api.client import APIClient, quote_path_segment
 from broker.common.deploy.add_command import NOBODY
 from broker.common.errors import MeshError
+from broker.common.sentences import Command, Sentence, Wording, on_host
 from broker.wire.people import sites as wire
 from broker.wire.revocation.checks import MEMBER_PREFIX
 
@@ -76,21 +77,26 @@ def _describe_visitor(visitor: wire.Visitor) -> str:
     return f"{visitor.name} ({', '.join(means) or 'no device yet'})"
 
 
-def iter_advice(site: str, visitors: Visitors | None, asked: Sequence[str]) -> Iterator[str]:
+def iter_advice(site: str, visitors: Visitors | None, asked: Sequence[str]) -> Iterator[Wording]:
     """Yield what to run on the primary for those whom the site does not admit."""
     listed = {visitor.name.lower() for visitor in visitors or ()}
     missing = [name for name in asked if name != NOBODY and _normalize(name) not in listed]
     for name in missing:
-        command = shlex.join(("certmesh", "person", "allow", name, site))
-        yield f"{name} was not added, because a host sets only a site's first list; {_run(command)}"
+        command = Command(f"certmesh person allow {shlex.join((name, site))}")
+        yield Sentence(
+            t"{name} was not added, because a host sets only a site's first list; {_run(command)}"
+        )
     if visitors == () and not missing:
-        yield f"to admit somebody, {_run(f'certmesh person allow NAME {site}')}"
+        yield Sentence(t"to admit somebody, {_run(Command(f'certmesh person allow NAME {site}'))}")
     if visitors and NOBODY in asked:
-        yield f"the list stays; to shorten it, {_run(f'certmesh person disallow NAME {site}')}"
+        yield Sentence(
+            t"the list stays; to shorten it, "
+            t"{_run(Command(f'certmesh person disallow NAME {site}'))}"
+        )
     for visitor in visitors or ():
         for device in visitor.unconfirmed:
-            command = shlex.join(("certmesh", "person", "assign", device, visitor.name))
-            yield f"{device} is refused until its owner is confirmed; {_run(command)}"
+            command = Command(f"certmesh person assign {shlex.join((device, visitor.name))}")
+            yield Sentence(t"{device} is refused until its owner is confirmed; {_run(command)}")
 
 
 def differs(visitors: Visitors | None, asked: Sequence[str]) -> bool:
@@ -102,11 +108,13 @@ def differs(visitors: Visitors | None, asked: Sequence[str]) -> bool:
 
 def iter_surplus_advice(
     site: str, visitors: Visitors | None, asked: Sequence[str]
-) -> Iterator[str]:
+) -> Iterator[Wording]:
     for visitor in visitors or ():
         if visitor.name.lower() not in map(_normalize, asked):
-            command = shlex.join(("certmesh", "person", "disallow", visitor.name, site))
-            yield f"{visitor.name} is admitted by the service's earlier list; {_run(command)}"
+            command = Command(f"certmesh person disallow {shlex.join((visitor.name, site))}")
+            yield Sentence(
+                t"{visitor.name} is admitted by the service's earlier list; {_run(command)}"
+            )
 
 
 def _normalize(name: str) -> str:
@@ -115,5 +123,5 @@ def _normalize(name: str) -> str:
     return MEMBER_PREFIX + name.removeprefix(wire.HOST_PREFIX) if is_host else name
 
 
-def _run(command: str) -> str:
-    return f"run on the primary: {command}"
+def _run(command: Wording) -> Wording:
+    return Sentence(t"run {on_host('the primary', command)}")

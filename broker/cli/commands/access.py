@@ -60,11 +60,11 @@ def print_notes(ctx: CLIContext, view: wire.OwnersView, *, is_one_person: bool) 
     """In one person's view, whatever has no owner is there because its name suggests them."""
     if view.total > (shown := len(view.access)):
         command = ctx.format_command("person show PERSON")
-        ctx.screen.print_note(f"showing {shown} of {view.total}; for one person: {command}")
+        ctx.screen.print_note(t"showing {shown} of {view.total}; for one person: {command}")
     unowned = [one for one in view.access if not one.person and one.kind in wire.OWNABLE_KINDS]
     if any(is_one_person or lacks_owner(one) for one in unowned):
         command = ctx.format_command("person assign NAME PERSON")
-        ctx.screen.print_note(f"to set an owner: {command}")
+        ctx.screen.print_note(t"to set an owner: {command}")
 
 
 def select(ctx: CLIContext, view: wire.OwnersView, person: str) -> wire.OwnersView:
@@ -130,7 +130,7 @@ def call[R: Reply](ctx: CLIContext, request: APIRequest[R]) -> R:
         return api.call(request)
     except NotPrimaryError as error:
         if may_come_from_older_primary(api, error):
-            error.hint += "; upgrade the primary if it runs an older release"
+            error.marked_hint += "; upgrade the primary if it runs an older release"
         raise
 
 

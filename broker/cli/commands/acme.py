@@ -88,7 +88,7 @@ def _wait_until_open(ctx: CLIContext, address: str) -> bool:
         return True
     ctx.screen.warn(
         ProblemCode.LISTENER_DOWN,
-        f"nothing is listening on {address}; see {ctx.format_command('logs acme')}",
+        t"nothing is listening on {address}; see {ctx.format_command('logs acme')}",
     )
     return False
 
@@ -99,7 +99,7 @@ def _print_acme_enable_result(
     _print_endpoint_summary(ctx, endpoint)
     ctx.screen.print_note(f"open TCP port {endpoint.port} in any firewall {change.scope}")
     invite = ctx.format_command("device invite LABEL --name NAME --for caddy")
-    ctx.screen.print_note(f"to set up a client: {invite}")
+    ctx.screen.print_note(t"to set up a client: {invite}")
 
 
 @acme.command()
@@ -145,16 +145,17 @@ def show(ctx: CLIContext) -> None:
             ctx.screen.print_multiline(dns_records.format_snippets(address.records))
     if not endpoint.port:
         ctx.screen.report(
-            ProblemCode.ACME_DISABLED, f"to enable ACME: {ctx.format_command('acme enable')}"
+            ProblemCode.ACME_DISABLED,
+            t"to enable ACME: {ctx.format_command('acme enable')}",
         )
     elif not endpoint.named and not endpoint.url:
         ctx.screen.report(
             ProblemCode.ACME_NAME_MISSING,
-            f"this host's certificate does not include {address.name or 'the name of the CA'}: "
-            f"{ctx.format_command('cert renew')}",
+            t"this host's certificate does not include {address.name or 'the name of the CA'}: "
+            t"{ctx.format_command('cert renew')}",
         )
     for detail, remedy, _ in () if ctx.json else find_ca_dns_problems(endpoint):
-        ctx.screen.warn(ProblemCode.ACME_DNS, f"{detail}: {remedy}")
+        ctx.screen.warn(ProblemCode.ACME_DNS, t"{detail}: {remedy}")
 
 
 def _fetch_acme_endpoints(ctx: CLIContext) -> ACMEEndpointsView:

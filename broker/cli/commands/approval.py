@@ -17,6 +17,7 @@ from broker.common.display import wildcards
 from broker.common.display.formatting import group_digits, short_id
 from broker.common.duration import format_age, format_due_in
 from broker.common.errors import ConflictError, NotFoundError
+from broker.common.sentences import Wording
 from broker.wire.hosts.approval import (
     SERVICE_METHOD,
     ApprovalListView,
@@ -24,6 +25,7 @@ from broker.wire.hosts.approval import (
     GetApproval,
     JoinApprovalRequest,
 )
+from broker.wire.released_wording import read_commands
 
 REQUEST_KINDS = {
     "acme": "Certificate request (ACME)",
@@ -85,9 +87,11 @@ def _print_join_requests(ctx: CLIContext, *, every: bool) -> None:
                 continue
             if kind := REQUEST_KINDS.get(entry.method):
                 names = ", ".join(entry.sans)
-                ctx.screen.print_note(f"{entry.host}: {kind} for {names}; {entry.note}")
+                ctx.screen.print_note(
+                    t"{entry.host}: {kind} for {names}; {read_commands(entry.note)}"
+                )
             elif entry.note:
-                ctx.screen.print_note(f"{entry.host}: {entry.note}")
+                ctx.screen.print_note(t"{entry.host}: {read_commands(entry.note)}")
 
 
 @approval.command()
@@ -109,7 +113,9 @@ def show(ctx: CLIContext, *, approval_id: str) -> None:
         )
 
 
-def _build_approval_summary_rows(request: JoinApprovalRequest, now: int) -> list[tuple[str, str]]:
+def _build_approval_summary_rows(
+    request: JoinApprovalRequest, now: int
+) -> list[tuple[str, Wording]]:
     decision = (
         f"{request.state} by {request.operator}" if request.operator else _format_state(request)
     )
@@ -128,7 +134,7 @@ def _build_approval_summary_rows(request: JoinApprovalRequest, now: int) -> list
             format_due_in(request.expires_at, now) if request.state == "pending" else "-",
         ),
         ("state", f"{decision}: {request.reason}" if request.reason else decision),
-        ("note", request.note or "-"),
+        ("note", read_commands(request.note) or "-"),
     ]
 
 
@@ -198,7 +204,7 @@ def _require_not_replaced(ctx: CLIContext, api: APIClient, request: JoinApproval
             raise ConflictError(
                 f"an earlier request for {request.host} was withdrawn; {request.source} now asks "
                 f"for {', '.join(request.sans)}",
-                hint=f"if that is right: {command}",
+                hint=t"if that is right: {command}",
             )
 
 

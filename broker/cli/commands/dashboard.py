@@ -25,6 +25,7 @@ from broker.common.display.formatting import format_date
 from broker.common.duration import Duration, format_due_in
 from broker.common.errors import NotFoundError
 from broker.common.runtime.exit_codes import Exit
+from broker.common.sentences import Wording
 from broker.common.settings.advertised_addresses import join_host_port, split_host_and_port
 from broker.wire.certificates.acme import ACMEEndpointsView, GetACMEEndpoints
 from broker.wire.console_api import DEFAULT_DASHBOARD_HTTPS_PORT
@@ -54,7 +55,7 @@ class DashboardAddress(msgspec.Struct, frozen=True):
     url: str = ""
     node_urls: dict[str, str] = msgspec.field(default_factory=dict)
     records: tuple[str, ...] = ()
-    repairs: tuple[str, ...] = ()
+    repairs: tuple[Wording, ...] = ()
 
 
 class ListenerResult(msgspec.Struct, frozen=True):
@@ -146,11 +147,12 @@ def enable(ctx: CLIContext, *, port: int | None, local: bool) -> int:
     else:
         _print_address(ctx, address)
         ctx.screen.print_note(f"open TCP port {port} in any firewall {change.scope}")
-        ctx.screen.print_note(f"to let someone in: {ctx.format_command(GRANT_EXAMPLE)}")
+        ctx.screen.print_note(t"to let someone in: {ctx.format_command(GRANT_EXAMPLE)}")
     if not is_serving:
         command = ctx.format_command("logs console")
         ctx.screen.warn(
-            ProblemCode.LISTENER_DOWN, f"nothing is listening on {listen_at}; see {command}"
+            ProblemCode.LISTENER_DOWN,
+            t"nothing is listening on {listen_at}; see {command}",
         )
         return Exit.ATTENTION
     return Exit.OK
@@ -284,11 +286,11 @@ def _print_grant_result(
         ctx.screen.print_label_value_pairs(IMPORT_STEPS)
         ctx.screen.print_note("the file has the only copy of the key; delete it after importing it")
         ctx.screen.print_note(
-            f"the device must also trust the root: {ctx.format_command('trust page')}"
+            t"the device must also trust the root: {ctx.format_command('trust page')}"
         )
     else:
         command = ctx.format_command(f"dashboard grant {person} -o FILE.p12")
-        ctx.screen.print_note(f"for another certificate: {command}")
+        ctx.screen.print_note(t"for another certificate: {command}")
     if not result.url:
         _warn_disabled(ctx)
 
@@ -352,7 +354,7 @@ def list_(ctx: CLIContext) -> None:
     else:
         _warn_disabled(ctx)
     if not grants:
-        ctx.screen.print_note(f"nobody has access: {ctx.format_command(GRANT_EXAMPLE)}")
+        ctx.screen.print_note(t"nobody has access: {ctx.format_command(GRANT_EXAMPLE)}")
         return
     now = wall_clock_s()
     ctx.screen.print_table(
@@ -396,7 +398,7 @@ def _build_address(ctx: CLIContext, endpoints: ACMEEndpointsView) -> DashboardAd
 
 
 def _print_address(ctx: CLIContext, address: DashboardAddress) -> None:
-    rows = [("bookmark", address.url)]
+    rows: list[tuple[str, Wording]] = [("bookmark", address.url)]
     rows += [("needs in DNS", record) for record in address.records]
     rows += [(f"{host} only", url) for host, url in address.node_urls.items()]
     rows += [("certificate needs", command) for command in address.repairs]
@@ -406,5 +408,5 @@ def _print_address(ctx: CLIContext, address: DashboardAddress) -> None:
 def _warn_disabled(ctx: CLIContext) -> None:
     ctx.screen.warn(
         ProblemCode.DASHBOARD_DISABLED,
-        f"the dashboard is not enabled: {ctx.format_command('dashboard enable')}",
+        t"the dashboard is not enabled: {ctx.format_command('dashboard enable')}",
     )

@@ -105,9 +105,9 @@ def _print_new_totp_secret(ctx: CLIContext, view: TOTPRotationView) -> None:
     if sys.stdout.isatty():
         ctx.screen.draw_qr(view.totp_uri, sys.stdout)
     ctx.screen.print_note(
-        "the old key stays valid until you confirm the new one; within "
-        f"{format_duration(view.ttl_s)}, run: "
-        f"{ctx.format_command('enrollment rotate-totp --code-file -')}"
+        t"the old key stays valid until you confirm the new one; within "
+        t"{format_duration(view.ttl_s)}, run: "
+        t"{ctx.format_command('enrollment rotate-totp --code-file -')}"
     )
 
 
@@ -121,7 +121,7 @@ def _confirm_totp_secret_interactively(ctx: CLIContext, api: APIClient) -> Enrol
         try:
             return _confirm_totp_secret(api, _prompt_for_totp_code())
         except BadCredentialError as error:
-            ctx.screen.warn(ProblemCode.TOTP_REJECTED, f"{error.detail}. {error.hint}")
+            ctx.screen.warn(ProblemCode.TOTP_REJECTED, t"{error.detail}. {error.marked_hint}")
     return _confirm_totp_secret(api, _prompt_for_totp_code())
 
 
@@ -144,7 +144,7 @@ def _open_or_close_enrollment(ctx: CLIContext, *, is_open: bool, reset: bool = F
     _print_enrollment_status(ctx, view, changed=changed)
     if is_open and not (reset or ctx.json):
         rotate = ctx.format_command("enrollment rotate-totp")
-        ctx.screen.print_note(f"if no authenticator app has the TOTP key, make a new one: {rotate}")
+        ctx.screen.print_note(t"if no authenticator app has the TOTP key, make a new one: {rotate}")
 
 
 def _print_enrollment_status(

@@ -81,9 +81,7 @@ class _EventPrinter:
             description = describe_audit_entry(entry, self._resolve_host_names(entry))
             by = f"  ({entry.actor})" if entry.actor else ""
             event = f"{entry.event:<{EVENT_WIDTH}}"
-            self._ctx.screen.verbatim.line(
-                f"{format_rfc3339(entry.at)}  {event}  {description}{by}"
-            )
+            self._ctx.screen.line(f"{format_rfc3339(entry.at)}  {event}  {description}{by}")
         sys.stdout.flush()  # do not buffer when writing to a pipe
 
     def _resolve_host_names(self, event: AuditLogEntry) -> dict[str, str]:

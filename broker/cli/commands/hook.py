@@ -21,6 +21,7 @@ from broker.cli.service import hook_problems, polkit, sandbox
 from broker.cli.service.control import find_installed_systemd_unit
 from broker.cli.service.unit import SystemdUnit
 from broker.cli.terminal.json_output import to_json_value
+from broker.cli.terminal.usage_error import UsageError
 from broker.cli.user_files import expand_user_path
 from broker.common import path_checks
 from broker.common.clock import wall_clock_s
@@ -28,6 +29,7 @@ from broker.common.display.formatting import format_rfc3339
 from broker.common.duration import Duration, format_age, format_duration_exact
 from broker.common.errors import ConflictError, MeshError, NotFoundError
 from broker.common.runtime.exit_codes import Exit
+from broker.common.sentences import Command, Sentence, Wording
 from broker.common.settings.hooks import RELOAD_EVENTS, HookEvent
 from broker.common.settings.hooks import get_default_hook_events as usual_events
 from broker.common.settings.sections import HookSettings, Settings
@@ -137,7 +139,9 @@ def add(
         _warn_if_hook_cannot_run(ctx, _get_hook(ctx, name))
     outcome = "added" if previous is None else "updated"
     outcome = outcome if change.changed else "already exists with the same settings"
-    message = f"hook {name} {outcome}; to test it: {ctx.format_command(f'hook test {name}')}"
+    message: Wording = Sentence(
+        t"hook {name} {outcome}; to test it: {ctx.format_command(f'hook test {name}')}"
+    )
     message = f"would add hook {name}" if dry_run else message
     _print_hook_change_result(
         ctx, "hook-add", name, message, changed=change.changed, dry_run=dry_run
@@ -180,7 +184,9 @@ def _install_polkit_rule(
                 polkit.install_polkit_rule_for_hook(ctx.home, name, grant).description
             )
     except MeshError as error:  # the hook is already saved, so only warn
-        ctx.screen.warn(ProblemCode.POLKIT_RULE_FAILED, f"{error.detail}: {error.hint}", name)
+        ctx.screen.warn(
+            ProblemCode.POLKIT_RULE_FAILED, t"{error.detail}: {error.marked_hint}", name
+        )
 
 
 def _differs_only_in_root_user(ctx: CLIContext, entry: Mapping[str, object]) -> bool:
@@ -197,7 +203,7 @@ def _warn_if_hook_cannot_run(ctx: CLIContext, hook: HookSettings) -> None:
     if problem := hook_problems.find_problem(ctx, ctx.settings, hook, unit, is_timer=is_timer):
         ctx.screen.warn(
             ProblemCode.HOOK_CANNOT_RUN,
-            f"the hook cannot run: {problem.reason}: {problem.hint}",
+            t"the hook cannot run: {problem.reason}: {problem.hint}",
             hook.name,
         )
 
@@ -218,7 +224,8 @@ def _save_in_settings(text: str, entry: Mapping[str, object], *, replace: bool) 
     if not replace:
         raise ConflictError(
             f"a different hook named {name} already exists",
-            hint=f"add --replace before the --, or first run: certmesh hook remove {name}",
+            hint=t"add --replace before the --, or first run: "
+            t"{Command(f'certmesh hook remove {name}')}",
         )
     return settings_file.replace_hook_table_in_toml(text, entry)
 
@@ -275,8 +282,8 @@ def remove(ctx: CLIContext, *, name: str, dry_run: bool) -> int:
     )
     if probes := ctx.settings.renewal.probe:
         ctx.screen.print_note(
-            f"renewals still probe {', '.join(probes)}; to stop that: "
-            f"{ctx.format_command('config unset renewal.probe')}"
+            t"renewals still probe {', '.join(probes)}; to stop that: "
+            t"{ctx.format_command('config unset renewal.probe')}"
         )
     message = f"would remove hook {name}" if dry_run else f"hook {name} removed"
     _print_hook_change_result(ctx, "hook-remove", name, message, changed=True, dry_run=dry_run)
@@ -344,7 +351,7 @@ def _needs_polkit_rule(settings: Settings, hook: HookSettings) -> bool:
 
 
 def _print_hook_change_result(
-    ctx: CLIContext, schema: str, name: str, line: str, *, changed: bool, dry_run: bool
+    ctx: CLIContext, schema: str, name: str, line: Wording, *, changed: bool, dry_run: bool
 ) -> None:
     if ctx.json:
         ctx.screen.print_json(schema, {"name": name, "changed": changed, "dry_run": dry_run})
@@ -375,7 +382,7 @@ def test(ctx: CLIContext, *, name: str) -> int:
         progress_text=f"running hook {name}",
     )
     if process.status == EXIT_UNKNOWN_HOOK:
-        raise click.UsageError(f'no hook named "{name}"; see: {ctx.format_command("hook list")}')
+        raise UsageError(t'no hook named "{name}"; see: {ctx.format_command("hook list")}')
     try:
         outcome = msgspec.json.decode(process.output, type=HookTestResult)
     except msgspec.MsgspecError, UnicodeDecodeError:
@@ -386,7 +393,7 @@ def test(ctx: CLIContext, *, name: str) -> int:
         ctx.screen.line(f"{_format_run_result(outcome)}  {outcome.hook}  {outcome.took_s:.2f} s")
         if ctx.verbose:
             ctx.screen.print_label_value_pairs([("user", outcome.user or "the node's user")])
-            ctx.screen.verbatim.print_label_value_pairs(sorted(outcome.environment.items()))
+            ctx.screen.print_label_value_pairs(sorted(outcome.environment.items()))
         ctx.screen.print_multiline(outcome.output)
     return Exit.OK if outcome.exit == 0 else Exit.FAILED
 

@@ -17,6 +17,7 @@ from broker.cli.revocation import enforcement
 from broker.cli.revocation import options as revoking
 from broker.cli.terminal.arguments import HOST, matches_id_or_host, resolve_id_from_prefix_or_host
 from broker.cli.terminal.json_output import to_json_value
+from broker.cli.terminal.usage_error import UsageError
 from broker.common.clock import wall_clock_s
 from broker.common.display import theft_text, wildcards
 from broker.common.display.formatting import format_count, format_rfc3339, short_id
@@ -24,6 +25,7 @@ from broker.common.display.invite_text import describe_invite
 from broker.common.duration import Duration, format_due_in
 from broker.common.errors import ConflictError, MeshError, NotFoundError
 from broker.common.host.addresses import LOOPBACK, is_local_address
+from broker.common.sentences import Command, Sentence, Wording, on_host
 from broker.common.settings.advertised_addresses import split_host_and_port
 from broker.wire.authority.policy import PATTERNS_MAX
 from broker.wire.console_api import INVITE_TTL_S_MAX, CreateInviteBody, InviteCreated
@@ -154,7 +156,7 @@ def create(  # noqa: PLR0913 (one parameter per option)
 
 def _confirm_domains(ctx: CLIContext, params: CreateInviteBody) -> None:
     if params.below and params.uses:
-        raise click.UsageError(
+        raise UsageError(
             "--below cannot be used with --uses; once a host has joined, run: "
             + ctx.format_command("host names HOST --below DOMAIN")
         )
@@ -174,21 +176,23 @@ def _revoke_if_option_ignored(
     ctx.create_api_client().call(RevokeInvite(created.invite_id))
     raise ConflictError(
         f"this node still runs an older release, whose invites cannot {feature}",
-        hint=f"run {ctx.format_command('restart')}, then try again",
+        hint=t"run {ctx.format_command('restart')}, then try again",
     )
 
 
 def _report_existing_host(ctx: CLIContext, api: APIClient, params: CreateInviteBody) -> None:
     host = params.host
     ctx.screen.print_note(
-        "a second machine needs a name of its own, whatever its hostname: "
-        f"{ctx.format_command('invite create NAME')}; if {host} was rebuilt: "
+        Sentence(
+            t"a second machine needs a name of its own, whatever its hostname: "
+            t"{ctx.format_command('invite create NAME')}; if {host} was rebuilt: "
+        )
         + ctx.format_command(f"invite create {host} --rejoin")
     )
     if params.person:
         command = shlex.join(("person", "assign", host, params.person, "--kind", "host"))
         ctx.screen.print_note(
-            f"its owner was not changed; to set it: {ctx.format_command(command)}"
+            t"its owner was not changed; to set it: {ctx.format_command(command)}"
         )
     if ctx.json:
         ctx.screen.print_json(
@@ -204,7 +208,7 @@ def _is_standby(api: APIClient) -> bool:
         return False
 
 
-def _describe_new_invite(created: InviteCreated, *, rejoin: bool) -> Iterator[str]:
+def _describe_new_invite(created: InviteCreated, *, rejoin: bool) -> Iterator[Wording]:
     until = format_rfc3339(created.expires_at)
     if not created.uses:
         yield f"single-use invite for {created.host}, valid until {until}"
@@ -214,7 +218,7 @@ def _describe_new_invite(created: InviteCreated, *, rejoin: bool) -> Iterator[st
             yield f"the host will take names below {', '.join(created.below)} without an approval"
         if rejoin:
             yield "the host that uses this invite replaces the existing host with that name"
-        yield "on the new host:  sudo certmesh join 'INVITE'"
+        yield on_host("the new host", " " + Command("sudo certmesh join 'INVITE'"))
         if rejoin:
             yield "if that host still has its old identity, add --again"
         return
@@ -224,10 +228,10 @@ def _describe_new_invite(created: InviteCreated, *, rejoin: bool) -> Iterator[st
     if created.person:
         yield f"each host will belong to {created.person}"
     if created.approve:
-        yield "each host waits for your approval:  certmesh approval list"
+        yield Sentence(t"each host waits for your approval:  {Command('certmesh approval list')}")
     else:
         yield "keep it secret: anyone who can read it can enroll a host"
-    yield "on each new host:  sudo certmesh join --wait 30m 'INVITE'"
+    yield on_host("each new host", " " + Command("sudo certmesh join --wait 30m 'INVITE'"))
 
 
 def _build_empty_invite_for_member(api: APIClient, params: CreateInviteBody) -> InviteCreated:
@@ -245,7 +249,7 @@ def _build_empty_invite_for_member(api: APIClient, params: CreateInviteBody) -> 
     )
 
 
-def iter_reachability_warnings(addresses: Iterable[str]) -> Iterator[str]:
+def iter_reachability_warnings(addresses: Iterable[str]) -> Iterator[Wording]:
     """Yield a warning for each address in an invite that a joining host may not reach.
 
     Addresses of this machine are tested with a connection.
@@ -260,7 +264,7 @@ def iter_reachability_warnings(addresses: Iterable[str]) -> Iterator[str]:
                 "machine"
             )
         elif not accepts_tcp_connections(host_port):
-            yield f"nothing is listening on {host_port}: certmesh doctor"
+            yield Sentence(t"nothing is listening on {host_port}: {Command('certmesh doctor')}")
 
 
 @invite.command("list")

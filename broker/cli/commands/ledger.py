@@ -14,6 +14,7 @@ from broker.cli.terminal.json_output import to_json_value
 from broker.common import path_checks
 from broker.common.errors import MeshError
 from broker.common.runtime.exit_codes import Exit
+from broker.common.sentences import Command
 from broker.common.settings.validation import validate_database_url
 from broker.wire.authority.cross_sign_and_migrate import (
     LedgerMigrationParams,
@@ -85,8 +86,8 @@ def _confirm_failover_risk(ctx: CLIContext) -> None:
     verb = "will" if is_certain else "may"
     ctx.screen.warn(
         ProblemCode.LEDGER_FAILOVER_POSSIBLE,
-        f"{', '.join(ready)} {verb} become primary while this node is stopped, and changes made "
-        "there would not be migrated; stop them first with: certmesh down",
+        t"{', '.join(ready)} {verb} become primary while this node is stopped, and changes made "
+        t"there would not be migrated; stop them first with: {Command('certmesh down')}",
     )
     if ctx.is_interactive:
         ctx.confirm("Continue anyway?")

@@ -16,6 +16,7 @@ from broker.cli.terminal.json_output import to_json_value
 from broker.common import rehearsal
 from broker.common.duration import format_duration
 from broker.common.errors import MeshError
+from broker.common.sentences import Sentence
 from broker.wire import console_api
 from broker.wire.authority.policy import GetPolicy
 from broker.wire.ids import Scope
@@ -81,8 +82,8 @@ def open_(
     if not operator_names.is_identified_person(link.operator) and _is_operator_name_required(ctx):
         ctx.screen.warn(
             ProblemCode.OPERATOR_UNNAMED,
-            "no operator name is set; to make changes, use "
-            f"{ctx.format_command('open --operator NAME')}",
+            t"no operator name is set; to make changes, use "
+            t"{ctx.format_command('open --operator NAME')}",
         )
     if https:
         _print_https_notes(ctx, link.url)
@@ -117,10 +118,10 @@ def _print_https_notes(ctx: CLIContext, url: str) -> None:
     """The link has a name if the host's certificate lacks its current address."""
     server = ServiceAddresses((urlsplit(url).hostname or "",), (), list_own_addresses(ctx.settings))
     for note in find_notes([server]):
-        ctx.screen.print_note(f"{note.detail}; {note.hint}")
+        ctx.screen.print_note(t"{note.detail}; {note.hint}")
     ctx.screen.print_note(
-        f"if the device warns about the certificate, install the root first: "
-        f"{ctx.format_command('trust page')}"
+        t"if the device warns about the certificate, install the root first: "
+        t"{ctx.format_command('trust page')}"
     )
 
 
@@ -128,11 +129,13 @@ def _print_forwarding_note(ctx: CLIContext, url: str) -> None:
     target = urlsplit(url)
     host = next(iter(list_own_addresses(ctx.settings)), "HOST")
     https = (
-        "" if rehearsal.is_marked(ctx.home) else f"use {ctx.format_command('open --https')}, or "
+        ""
+        if rehearsal.is_marked(ctx.home)
+        else Sentence(t"use {ctx.format_command('open --https')}, or ")
     )
     ctx.screen.print_note(
-        f"from another machine, {https}forward the port:"
-        f"  ssh -L {target.port}:{target.netloc} {host}"
+        t"from another machine, {https}forward the port:  ssh -L {target.port}:{target.netloc} "
+        t"{host}"
     )
 
 

@@ -78,4 +78,4 @@ def _report_if_ca_locked(ctx: CLIContext, result: reload.ReloadResult) -> None:
     if result.locks_ca:
         state = "would be locked" if result.dry_run else "is now locked"
         unlock = ctx.format_command("ca unlock")
-        ctx.screen.report(ProblemCode.CA_LOCKED, f"the CA {state}; to issue certificates: {unlock}")
+        ctx.screen.report(ProblemCode.CA_LOCKED, t"the CA {state}; to issue certificates: {unlock}")

@@ -34,7 +34,7 @@ def restart(ctx: CLIContext, *, names: tuple[str, ...]) -> int:
     if path_checks.exists(ctx.paths.timer):
         raise ConflictError(
             "this node runs from a timer, so there is nothing to restart",
-            hint=f"to run it now: {ctx.format_command('sync')}",
+            hint=t"to run it now: {ctx.format_command('sync')}",
         )
     reject_dirs_other_users_could_create(ctx.paths)
     reload_plan.check_listen_addresses_bindable(load_layers(ctx.settings_file).unshared)
@@ -73,7 +73,8 @@ def restart(ctx: CLIContext, *, names: tuple[str, ...]) -> int:
     if locks_ca:
         unlock = ctx.format_command("ca unlock")
         ctx.screen.warn(
-            ProblemCode.CA_LOCKED, f"the CA is now locked; to issue certificates: {unlock}"
+            ProblemCode.CA_LOCKED,
+            t"the CA is now locked; to issue certificates: {unlock}",
         )
     return Exit.OK
 

@@ -15,6 +15,7 @@ from broker.cli.terminal.output import Screen
 from broker.common.clock import wall_clock_s
 from broker.common.display.formatting import format_rfc3339, short_id
 from broker.common.duration import format_age
+from broker.common.sentences import Command, Wording
 from broker.wire.cluster import failover
 from broker.wire.journal.records.failover import (
     GAP_RULES,
@@ -53,7 +54,7 @@ def list_(ctx: CLIContext) -> None:
         _print_wrapped(ctx.screen, _describe_conflict_resolution(entry))
         _print_suggested_actions(ctx.screen, entry)
         ctx.screen.line()
-    ctx.screen.line("to mark one as reviewed: certmesh review close ID")
+    ctx.screen.line(t"to mark one as reviewed: {Command('certmesh review close ID')}")
     if view.total > len(view.reviews):
         ctx.screen.print_note(f"{view.total} reviews in total; close these to see the rest")
 
@@ -86,7 +87,9 @@ def show(ctx: CLIContext, *, review_id: str) -> None:
     )
     ctx.screen.line()
     _print_suggested_actions(ctx.screen, entry, margin="")
-    ctx.screen.line(f"to mark it as reviewed: certmesh review close {short_id(entry.review_id)}")
+    ctx.screen.line(
+        t"to mark it as reviewed: {Command(f'certmesh review close {short_id(entry.review_id)}')}"
+    )
 
 
 @review.command()
@@ -119,9 +122,9 @@ def _find_merge_conflict(api: APIClient, id_or_subject: str) -> failover.MergeCo
     return reviews[resolve_id_from_prefix_or_host(id_or_subject, candidates, "open review")]
 
 
-def _describe_conflict_resolution(entry: failover.MergeConflictListEntry) -> str:
+def _describe_conflict_resolution(entry: failover.MergeConflictListEntry) -> Wording:
     """Describe how a conflict was resolved, or list both sides if it has no description."""
-    return entry.said or f"kept {entry.kept}; discarded {entry.lost}"
+    return entry.marked_said or f"kept {entry.kept}; discarded {entry.lost}"
 
 
 def _describe_one_conflicting_record(side: failover.MergeConflictSideView | None) -> str:
@@ -136,7 +139,7 @@ def _describe_one_conflicting_record(side: failover.MergeConflictSideView | None
 def _print_suggested_actions(
     screen: Screen, entry: failover.MergeConflictListEntry, margin: str = MARGIN
 ) -> None:
-    for number, text in enumerate(entry.todo):
+    for number, text in enumerate(entry.marked_todo):
         mark = "do: " if number == 0 else "    "
         if entry.kind == RESTORED_SERVICE_RULE:  # its commands must survive pasting
             screen.line(margin + mark + text)
@@ -144,5 +147,5 @@ def _print_suggested_actions(
             _print_wrapped(screen, text, margin=margin, mark=mark)
 
 
-def _print_wrapped(screen: Screen, text: str, *, margin: str = MARGIN, mark: str = "") -> None:
+def _print_wrapped(screen: Screen, text: Wording, *, margin: str = MARGIN, mark: str = "") -> None:
     screen.print_wrapped(margin + mark, text)

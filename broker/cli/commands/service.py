@@ -106,12 +106,12 @@ def install(
         ctx.screen.line()
         ctx.screen.print_multiline(unit.text)
     elif path_checks.exists(ctx.settings_file):
-        ctx.screen.line(f"next: {ctx.format_command('status')}")
+        ctx.screen.line(t"next: {ctx.format_command('status')}")
     else:
         ctx.screen.line(
-            f"next: {ctx.format_command('init')} or {ctx.format_command('join INVITE')}"
+            t"next: {ctx.format_command('init')} or {ctx.format_command('join INVITE')}"
         )
-        ctx.screen.line(f"then: {ctx.format_command('status' if timer else 'up')}")
+        ctx.screen.line(t"then: {ctx.format_command('status' if timer else 'up')}")
     if not unit.system and not _is_linger_enabled():
         ctx.screen.print_note(LINGER_HINT)
     return Exit.OK
@@ -170,7 +170,7 @@ def status(ctx: CLIContext) -> int:
             ctx.screen.print_json("service-status", {"installed": False})
         else:
             ctx.screen.line(f"no systemd unit is installed for the node in {ctx.home}")
-            ctx.screen.print_note(f"to install one: {ctx.format_command('service install')}")
+            ctx.screen.print_note(t"to install one: {ctx.format_command('service install')}")
         return Exit.ATTENTION
     name = unit.timer_file.name if path_checks.exists(unit.timer_file) else unit.name
     properties = get_systemd_unit_state(unit, name)
@@ -208,7 +208,7 @@ def _warn_about_programs_outside_system_path(ctx: CLIContext) -> None:
         if problem := find_missing_program(ctx, hook, has_shell_path=False):
             ctx.screen.warn(
                 ProblemCode.HOOK_CANNOT_RUN,
-                f"hook {hook.name} cannot run: {problem.reason}: {problem.hint}",
+                t"hook {hook.name} cannot run: {problem.reason}: {problem.hint}",
                 hook.name,
             )
 
@@ -219,8 +219,8 @@ def _print_crontab_line(ctx: CLIContext, every_s: int) -> None:
         ctx.screen.print_json("service-crontab", {"line": line})
         return
     ctx.screen.print_note(
-        "systemd is not running, so nothing was installed; stop the node with "
-        f"{ctx.format_command('down')}, and add this line with crontab -e:"
+        t"systemd is not running, so nothing was installed; stop the node with "
+        t"{ctx.format_command('down')}, and add this line with crontab -e:"
     )
     ctx.screen.line(line)
 

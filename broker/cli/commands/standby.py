@@ -21,6 +21,7 @@ from broker.common.display import health, standby_text
 from broker.common.duration import Duration
 from broker.common.errors import ConflictError, MeshError, NotPrimaryError
 from broker.common.runtime.exit_codes import Exit
+from broker.common.sentences import Sentence, Wording
 from broker.common.settings.loading import load_layers
 from broker.common.settings.shared import FEATURES
 from broker.wire.cluster.backup_copies import GetBackupCopies
@@ -35,7 +36,7 @@ from broker.wire.cluster.failover import (
     StepDown,
     TriggerRosterSync,
 )
-from broker.wire.monitoring.problems import Problem, ProblemCode, list_texts
+from broker.wire.monitoring.problems import Problem, ProblemCode, build_warning
 from broker.wire.node import GetNode, NodeView, StatusView
 
 ROLE_CHANGE_TIMEOUT_MS = 20_000
@@ -69,9 +70,9 @@ def list_(ctx: CLIContext) -> int:
     problems = _fetch_role_problems(ctx)
     if view.reviews:
         phrase = "item needs" if view.reviews == 1 else "items need"
-        text = f"{view.reviews} {phrase} review: {ctx.format_command('review list')}"
-        problems.append(Problem(ProblemCode.REVIEW_MERGE_CONFLICT, text))
-    warnings = list(list_texts(problems))
+        text = Sentence(t"{view.reviews} {phrase} review: {ctx.format_command('review list')}")
+        problems.append(build_warning(ProblemCode.REVIEW_MERGE_CONFLICT, text))
+    warnings = [problem.marked_text for problem in problems]
     if ctx.json:
         ctx.screen.report_all(problems)
         ctx.screen.print_json("standby-list", to_json_value(view) | {"attention": warnings})
@@ -91,10 +92,10 @@ def _fetch_role_problems(ctx: CLIContext) -> list[Problem]:
     # For a standby that is offline and has expired, the broker lists only the expiry.
     shown += (p for p in found if p.code == ProblemCode.MEMBER_EXPIRED and p.subject in unready)
     shown += status.takeover.obstacles if status.takeover else ()
-    return [Problem(p.code, p.text, p.subject) for p in shown]
+    return [build_warning(p.code, p.marked_text, p.subject) for p in shown]
 
 
-def _print_standbys(ctx: CLIContext, view: StandbyListView, warnings: list[str]) -> None:
+def _print_standbys(ctx: CLIContext, view: StandbyListView, warnings: list[Sentence]) -> None:
     screen = ctx.screen
     primary = view.primary or "unknown"
     headline = ("primary", f"{primary}   term {view.term}   mode {view.mode}")
@@ -106,9 +107,9 @@ def _print_standbys(ctx: CLIContext, view: StandbyListView, warnings: list[str])
     )
     screen.line()
     for warning in warnings:
-        screen.line(f"warning   {warning}")
+        screen.line(t"warning   {warning}")
     if not standby_text.list_standbys(view.lines):
-        screen.line(f"no standby: {ctx.format_command('standby nominate HOST')}")
+        screen.line(t"no standby: {ctx.format_command('standby nominate HOST')}")
     elif not warnings and any(line.state == "ready" for line in view.lines):
         screen.line("ok")
 
@@ -151,7 +152,7 @@ def nominate(ctx: CLIContext, *, host: str, wait: Duration | None, share: bool) 
             ctx, "standby-nominate", message, payload | {"reason": watch.reason, "hint": watch.hint}
         )
         if watch.hint:
-            ctx.screen.print_note(f"do: {watch.hint}")
+            ctx.screen.print_note(t"do: {watch.hint}")
         return Exit.WAITING
     _print_message_or_json(
         ctx, "standby-nominate", f"{host} is ready after {took_s:.1f} s", payload
@@ -165,11 +166,11 @@ def _note_what_standby_needs(ctx: CLIContext, host: str) -> None:
     titles = [f.title for f in FEATURES.values() if own.get(f.keys[0]) and f.is_on(ctx.settings)]
     if titles:
         ctx.screen.print_note(
-            f"to keep {', '.join(titles)} after a failover: {ctx.format_command('config share')}"
+            t"to keep {', '.join(titles)} after a failover: {ctx.format_command('config share')}"
         )
     if ctx.settings.listen.acme and not ctx.settings.acme.url:
         ctx.screen.print_note(
-            f"ACME clients need a DNS record for {host}: {ctx.format_command('acme show')}"
+            t"ACME clients need a DNS record for {host}: {ctx.format_command('acme show')}"
         )
 
 
@@ -182,7 +183,7 @@ class _StandbyNominationWatcher:
         self._host = host
         self.state = ""
         self.reason = "no status received"
-        self.hint = ""
+        self.hint: Wording = ""
 
     def poll(self) -> StandbyListEntry | None:
         """Return the standby's entry once it is ready, or None until then.
@@ -204,7 +205,7 @@ class _StandbyNominationWatcher:
             self._ctx.screen.print_note(f"{self._host}  {reason}")
         self.state = entry.state
         self.reason = reason
-        self.hint = entry.hint
+        self.hint = entry.marked_hint
         return entry if entry.state == "ready" else None
 
 
@@ -228,7 +229,7 @@ def remove(ctx: CLIContext, *, host: str) -> int:
     if removed is not None:
         command = ctx.format_command(f"host revoke {host} --stolen")
         ctx.screen.print_note(
-            f"if it received the CA key, it may still have a copy; to report a theft: {command}"
+            t"if it received the CA key, it may still have a copy; to report a theft: {command}"
         )
     return Exit.OK
 
@@ -247,8 +248,8 @@ def _warn_if_last_copy(ctx: CLIContext, api: APIClient, host: str) -> None:
     choice = host if often_off else "auto"
     ctx.screen.warn(
         ProblemCode.BACKUP_LAST_COPY,
-        f"{host} is the last standby, and no host would keep a copy of the CA's backup; to have "
-        f"one kept, run this afterward: {ctx.format_command(f'backup copies {choice}')}",
+        t"{host} is the last standby, and no host would keep a copy of the CA's backup; to have "
+        t"one kept, run this afterward: {ctx.format_command(f'backup copies {choice}')}",
         host,
     )
 
@@ -410,8 +411,8 @@ def step_down(ctx: CLIContext, *, successor: str, wait: Duration) -> int:
     took_s = (boottime_ms() - started_ms) / 1000
     payload |= {"took_over": node is not None, "took_s": took_s}
     if node is None:
-        timeout_message = (
-            f"{answer.successor} has not taken over yet: {ctx.format_command('standby list')}"
+        timeout_message = Sentence(
+            t"{answer.successor} has not taken over yet: {ctx.format_command('standby list')}"
         )
         _print_message_or_json(ctx, "standby-step-down", timeout_message, payload)
         return Exit.WAITING
@@ -439,7 +440,7 @@ def sync(ctx: CLIContext) -> None:
 
 
 def _print_message_or_json(
-    ctx: CLIContext, command: str, message: str, payload: dict[str, Any] | None = None
+    ctx: CLIContext, command: str, message: Wording, payload: dict[str, Any] | None = None
 ) -> None:
     if ctx.json:
         ctx.screen.print_json(command, payload or {"detail": message})

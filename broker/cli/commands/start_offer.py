@@ -46,8 +46,8 @@ def start(ctx: CLIContext) -> int:
     except MeshError as error:
         ctx.screen.warn(
             ProblemCode.PROCESS_DOWN,
-            f"this host is in the mesh, but its node has not started: {error.detail}; "
-            f"{error.hint or 'fix that'}, then run: {ctx.format_command('up')}",
+            t"this host is in the mesh, but its node has not started: {error.detail}; "
+            t"{error.marked_hint or 'fix that'}, then run: {ctx.format_command('up')}",
         )
         return Exit.ATTENTION
     return Exit.OK

@@ -22,7 +22,8 @@ from broker.common.errors import ConflictError, MeshError, SettingsError
 from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.paths import Paths
 from broker.common.runtime.unsafe_dirs import reject_dirs_other_users_could_create
-from broker.wire.monitoring.problems import Problem, ProblemCode, list_texts
+from broker.common.sentences import Command
+from broker.wire.monitoring.problems import Problem, ProblemCode, build_warning, list_texts
 from broker.wire.processes.timer import INTERVAL_S_MAX, SyncParameters, SyncResult
 
 
@@ -53,7 +54,7 @@ def sync(ctx: CLIContext, *, every: Duration | None) -> int:
         if Supervisor(paths).find_process() is not None:
             if ctx.is_interactive:
                 down = ctx.format_command("down")
-                ctx.screen.print_note(f"the node is running; for timer mode, first run {down}")
+                ctx.screen.print_note(t"the node is running; for timer mode, first run {down}")
             _report(ctx, None, [])
             return Exit.OK
         every_s = (
@@ -89,13 +90,13 @@ def check_node_can_run_from_timer(ctx: CLIContext, every: Duration | None) -> No
         raise ConflictError(
             "this host holds the CA key, so it must keep running; only a plain member can run "
             "from a timer",
-            hint=f"{ctx.format_command('up')}; to make a standby a plain member, on the primary: "
-            "certmesh standby remove HOST",
+            hint=t"{ctx.format_command('up')}; to make a standby a plain member, "
+            t"{Command('certmesh standby remove HOST', on='the primary')}",
         )
     if ctx.settings.users.uses_separate_accounts:
         raise SettingsError(
             "timer mode runs all processes as one user, but certmesh.toml sets [users]",
-            hint=f"remove [users], or run {ctx.format_command('up')}",
+            hint=t"remove [users], or run {ctx.format_command('up')}",
         )
 
 
@@ -119,7 +120,7 @@ def _read_own_certificate(ctx: CLIContext) -> LeafSummary | None:
 
 def _check_interval(leaf: LeafSummary | None, every_s: int) -> Iterator[Problem]:
     if leaf is not None and 0 < (left_s := leaf.not_after - wall_clock_s()) < every_s:
-        yield Problem(
+        yield build_warning(
             ProblemCode.SYNC_INTERVAL_TOO_LONG,
             f"this host's certificate expires in {format_duration_floor(left_s)}, before the next "
             f"run in {format_duration_floor(every_s)}: choose a shorter --every",
@@ -137,9 +138,9 @@ def _describe_failed_hooks(ctx: CLIContext, started_at: int) -> Iterator[Problem
     for name, run in last.items():
         if run.failed:
             log = ctx.format_command(f"hook log --full {shlex.quote(name)}")
-            yield Problem(
+            yield build_warning(
                 ProblemCode.HOOK_FAILED,
-                f"hook {name} {describe_failure(run)} on {run.event}: {log}",
+                t"hook {name} {describe_failure(run)} on {run.event}: {log}",
                 name,
             )
 

@@ -15,6 +15,7 @@ from broker.common.clock import wall_clock_s
 from broker.common.display.formatting import format_rfc3339, short_id
 from broker.common.duration import Duration, format_due_in
 from broker.common.errors import ConflictError, NotFoundError
+from broker.common.sentences import Sentence
 from broker.wire.ids import Scope
 from broker.wire.people.tokens import CreateAPITokenBody, ListTokens, RevokeToken, TokenCreated
 
@@ -80,7 +81,7 @@ def _print_existing_token(ctx: CLIContext, api: APIClient, name: str, ttl_s: int
     if ttl_s not in {0, existing.expires_at - existing.created_at}:
         raise ConflictError(
             f"the token {name} has a different lifetime",
-            hint=f"{ctx.format_command(f'token revoke {name}')}, or choose another name",
+            hint=t"{ctx.format_command(f'token revoke {name}')}, or choose another name",
         )
     if ctx.json:
         payload = TokenCreated(
@@ -88,8 +89,8 @@ def _print_existing_token(ctx: CLIContext, api: APIClient, name: str, ttl_s: int
         )
         ctx.screen.print_json("token-create", to_json_value(payload) | {"changed": False})
         return
-    advice = f"{ctx.format_command(f'token revoke {name}')}, then create it again"
-    ctx.screen.print_note(f"a token is shown only when it is created; if you lost it, run {advice}")
+    advice = Sentence(t"{ctx.format_command(f'token revoke {name}')}, then create it again")
+    ctx.screen.print_note(t"a token is shown only when it is created; if you lost it, run {advice}")
 
 
 @token.command("list")

@@ -112,7 +112,7 @@ def up(
         readiness = _wait_for_readiness(ctx, supervisor) if wait else NodeReadiness("")
     except MeshError as error:
         # A failed start always exits with status 1, whatever the underlying error.
-        raise NotReadyError(error.detail, hint=error.hint) from None
+        raise NotReadyError(error.detail, hint=error.marked_hint) from None
     _print_node_started(
         ctx, readiness, running=running, changed=changed, took_s=(boottime_ms() - started_ms) / 1000
     )
@@ -201,13 +201,13 @@ def _print_node_started(
     if ctx.paths.is_rehearsal:
         ctx.screen.report(
             ProblemCode.RESTORE_REHEARSAL,
-            "this is a rehearsal of a restore, which contacts no host and issues nothing; to end "
-            f"it: {ctx.format_command('ca destroy --rehearsal')}",
+            t"this is a rehearsal of a restore, which contacts no host and issues nothing; to end "
+            t"it: {ctx.format_command('ca destroy --rehearsal')}",
         )
     elif readiness.locked:
         unlock = ctx.format_command("ca unlock")
         ctx.screen.report(
-            ProblemCode.CA_LOCKED, f"the CA is locked; to issue certificates: {unlock}"
+            ProblemCode.CA_LOCKED, t"the CA is locked; to issue certificates: {unlock}"
         )
     elif readiness.programs and not ctx.json:
         primary_change_messages.print_other_node_is_primary_note(ctx, ctx.create_api_client())

@@ -11,6 +11,7 @@ from broker.cli.terminal.json_output import to_json_value
 from broker.common.display.formatting import format_rfc3339
 from broker.common.duration import Duration
 from broker.common.runtime.exit_codes import Exit
+from broker.common.sentences import Command, on_host
 from broker.wire.node import GetNode
 from broker.wire.processes import remote_workers
 
@@ -46,12 +47,15 @@ def enroll(ctx: CLIContext, *, host: str, dry_run: bool) -> int:
     verb = "would be authorized" if dry_run else "will be authorized"
     ctx.screen.line(f"{view.host} {verb} as soon as its workers register their key")
     ctx.screen.print_note(
-        f"on {view.host}: set remote_renewal = 1 (or more) under [pool], then run certmesh up"
+        on_host(
+            view.host,
+            t"set remote_renewal = 1 (or more) under [pool], then run {Command('certmesh up')}",
+        )
     )
     if not listen:
         ctx.screen.print_note(
-            "this host does not listen for remote workers: set workers under [listen] (for "
-            "example 0.0.0.0:7645), then run certmesh restart"
+            t"this host does not listen for remote workers: set workers under [listen] (for "
+            t"example 0.0.0.0:7645), then run {Command('certmesh restart')}"
         )
     if view.host == api.call(GetNode()).host:
         ctx.screen.print_note(

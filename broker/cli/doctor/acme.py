@@ -8,6 +8,7 @@ from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
 from broker.cli.node.readiness import accepts_tcp_connections, is_mesh_port_reachable
 from broker.common.errors import MeshError
+from broker.common.sentences import Command, Sentence
 from broker.common.settings.advertised_addresses import join_host_port
 from broker.common.text import abbreviate_list
 from broker.wire.certificates.acme import ACMEEndpointsView, GetACMEEndpoints
@@ -53,7 +54,9 @@ def _check_acme_port(holder: NodeEndpoint, port: int) -> Finding | None:
         return None
     if not is_mesh_port_reachable(holder):
         detail = f"{holder.host} is unreachable, so its ACME endpoint was not checked"
-        hint = f"on {holder.host}: certmesh up; if it is already running, check the network"
+        hint = Sentence(
+            t"{Command('certmesh up', on=holder.host)}; if it is already running, check the network"
+        )
         return Finding(NAME, "warn", detail, hint)
     detail = (
         f"the ACME endpoint on {holder.host} is unreachable at {endpoints[0]}: ACME clients cannot "

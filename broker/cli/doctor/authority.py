@@ -15,6 +15,7 @@ from broker.common.certfiles.x509_fields import PARSE_ERRORS
 from broker.common.display import thresholds
 from broker.common.duration import format_time_left
 from broker.common.errors import MeshError
+from broker.common.sentences import Command
 from broker.wire.authority.ca import GetCAInfo
 
 NAME = "CA"
@@ -72,9 +73,9 @@ def check_ca_expiry_and_lock_state(node: DoctorContext) -> Iterator[Finding]:
 
 def build_expiry_findings(authority: CAStatus, now: int) -> Iterator[Finding]:
     remaining = format_time_left(authority.not_after, now)
-    renew_hint = "certmesh ca rollover start, on the primary"
+    renew_hint = Command("certmesh ca rollover start", on="the primary", host_last=True)
     if authority.root_expires_later:
-        renew_hint = f"certmesh ca renew, on {authority.root_key_host}"
+        renew_hint = Command("certmesh ca renew", on=authority.root_key_host, host_last=True)
     if authority.not_after <= now:
         yield Finding(
             NAME, "fail", f"{remaining}: the CA can no longer issue certificates", renew_hint

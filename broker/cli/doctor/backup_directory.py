@@ -8,6 +8,7 @@ from broker.cli.doctor.finding import Finding
 from broker.cli.service import backup_directory
 from broker.common import path_checks
 from broker.common.errors import SettingsError
+from broker.common.sentences import Sentence, with_sudo
 
 NAME = "disk"
 
@@ -23,12 +24,14 @@ def check(node: DoctorContext) -> Iterator[Finding]:
     try:
         backup_directory.check(unit, directory)
     except SettingsError as error:
-        yield Finding(NAME, "warn", error.detail, error.hint)
+        yield Finding(NAME, "warn", error.detail, error.marked_hint)
         return
-    command = f"sudo {backup_directory.format_command(node.cli, value)}"
+    command = with_sudo(backup_directory.format_command(node.cli, value))
     if not os.access(directory, os.W_OK | os.X_OK):
         detail = f"backups fail, because {directory} is missing or not writable"
-        yield Finding(NAME, "warn", detail, f"mount its disk; if it is mounted, run: {command}")
+        yield Finding(
+            NAME, "warn", detail, Sentence(t"mount its disk; if it is mounted, run: {command}")
+        )
     elif backup_directory.is_blocked_by_sandbox(unit, directory):
         detail = f"backups fail, because the sandbox of {unit.name} protects {directory}"
         yield Finding(NAME, "warn", detail, command)

@@ -12,6 +12,7 @@ from broker.common import path_checks
 from broker.common.certfiles.x509_fields import PARSE_ERRORS
 from broker.common.display.formatting import format_expiry
 from broker.common.duration import format_age, format_duration
+from broker.common.sentences import Sentence, Wording
 from broker.common.units import UnixSeconds
 from broker.wire.certificates.expiry_dates import CRL_PARTS, ExpiryDates, find_earliest_expiry
 
@@ -50,7 +51,7 @@ def check_outage_tolerance(node: DoctorContext) -> Iterator[Finding]:
 
 
 def build_earliest_expiry_finding(
-    expiries: ExpiryDates, now: int, peers_command: str, *, has_crl_file: bool, holder: str = ""
+    expiries: ExpiryDates, now: int, peers_command: Wording, *, has_crl_file: bool, holder: str = ""
 ) -> Finding:
     """Return a finding for whichever certificate or CRL expires first.
 
@@ -67,7 +68,9 @@ def build_earliest_expiry_finding(
         has_crl_file and None in (expiries.crl, expiries.root_crl)
     )
     hint = (
-        (f"new CRLs come from the key holders; check that they are reachable: {peers_command}")
+        Sentence(
+            t"new CRLs come from the key holders; check that they are reachable: {peers_command}"
+        )
         if is_limited_by_crl
         else ""
     )

@@ -21,6 +21,7 @@ from broker.common import path_checks
 from broker.common.certfiles.x509_fields import PARSE_ERRORS
 from broker.common.display.formatting import short_serial
 from broker.common.duration import format_duration, format_time_left
+from broker.common.sentences import Sentence, Wording
 from broker.wire.monitoring.problems import HealthProblem
 from broker.wire.node import Membership
 
@@ -59,7 +60,7 @@ def check_live_cert_key_chain_and_expiry(node: DoctorContext) -> Iterator[Findin
     try:
         facts = _read_live_certificate_status(live, membership, node)
     except FileNotFoundError:
-        start_hint = f"{node.format_command('up')}, then {node.format_command('ps')}"
+        start_hint = Sentence(t"{node.format_command('up')}, then {node.format_command('ps')}")
         yield Finding(NAME, "fail", f"{membership.host} has no certificate ({live})", start_hint)
     except OSError as error:
         yield Finding(NAME, "fail", f"cannot read {error.filename}: {error.strerror}")
@@ -75,7 +76,7 @@ def check_live_cert_key_chain_and_expiry(node: DoctorContext) -> Iterator[Findin
 def build_certificate_findings(
     facts: LiveCertificateStatus,
     now: int,
-    renew_command: str,
+    renew_command: Wording,
     problems: Sequence[HealthProblem] = (),
 ) -> Iterator[Finding]:
     """Yield the key, chain and expiry findings. The broker's `problems` take precedence."""

@@ -20,6 +20,7 @@ from broker.common.clock import wall_clock_s
 from broker.common.deploy.service import ServiceDescription
 from broker.common.errors import MeshError, SettingsError, UnavailableError
 from broker.common.runtime.paths import Paths, resolve_node_paths
+from broker.common.sentences import Sentence
 from broker.common.settings.loading import load_settings
 from broker.common.settings.sections import Settings
 from broker.wire import api
@@ -59,7 +60,7 @@ class DoctorContext:
         """The sites that pass now, although the broker still has a problem for them."""
         self._unreachable_error: MeshError | None = None
 
-    def format_command(self, arguments: str) -> str:
+    def format_command(self, arguments: str) -> Sentence:
         """Format a `certmesh` command for this node for the user to copy."""
         return self.cli.format_command(arguments)
 

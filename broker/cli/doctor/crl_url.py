@@ -7,6 +7,7 @@ from urllib.parse import urlsplit
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
 from broker.cli.node.crl_url import find_crl_download_problem
+from broker.common.sentences import Command
 from broker.common.text import abbreviate_list
 
 NAME = "crl-url"
@@ -39,7 +40,12 @@ def check_crl_distribution_point(node: DoctorContext) -> Iterator[Finding]:
     addresses = list(dict.fromkeys(str(answer[4][0]) for answer in answers))[:ADDRESSES_MAX]
     issuing_der = issuing.public_bytes(Encoding.DER)
     findings = [
-        Finding(NAME, "warn", f"{address}: {problem}", "on that host: certmesh trust page --enable")
+        Finding(
+            NAME,
+            "warn",
+            f"{address}: {problem}",
+            Command("certmesh trust page --enable", on="that host"),
+        )
         for address in addresses
         if (problem := find_crl_download_problem(url, issuing_der, address))
     ]

@@ -1,6 +1,6 @@
 """Check mesh membership, standby readiness and peer discovery."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 
 from broker.cli.doctor import health
 from broker.cli.doctor.context import DoctorContext
@@ -11,6 +11,7 @@ from broker.common.display import standby_text, survival
 from broker.common.display.formatting import format_count
 from broker.common.display.rejoin_hint import describe_rejection, format_rejoin_hint, is_named_after
 from broker.common.errors import MeshError
+from broker.common.sentences import Command, FormatCommand, Sentence, Wording
 from broker.common.settings.advertised_addresses import join_host_port
 from broker.common.text import abbreviate_list
 from broker.wire.cluster.failover_probes import ListPeers, PeersView
@@ -30,22 +31,20 @@ def check_mesh_membership(node: DoctorContext) -> Iterator[Finding]:
         yield from evaluate_host_name_mismatch(node.status, derive_node_name_from_hostname())
 
 
-def evaluate_membership(
-    view: StatusView, format_command: Callable[[str], str]
-) -> Iterator[Finding]:
+def evaluate_membership(view: StatusView, format_command: FormatCommand) -> Iterator[Finding]:
     """Yield a failure if the mesh rejects this node or it is blocked from being primary."""
     node = view.node
     if node.put_out:
-        rejoin_hint = format_rejoin_hint(
+        rejoin_hint: Wording = format_rejoin_hint(
             node.host, node.member_id, node.put_out, node.put_out_reason, format_command
         )
         for problem in view.problems:  # only the broker knows whether the mesh has another CA
             if problem.code == ProblemCode.NODE_REMOVED and node.role != "member":
-                rejoin_hint = problem.action.text if problem.action else rejoin_hint
+                rejoin_hint = problem.action.marked_text if problem.action else rejoin_hint
         state = describe_rejection(node.put_out_reason)
         yield Finding(MESH, "fail", f"this host is {state}: {node.put_out}", rejoin_hint)
     if node.held:
-        yield Finding(MESH, "fail", node.held)
+        yield Finding(MESH, "fail", node.marked_held)
 
 
 def evaluate_host_name_mismatch(view: StatusView, hostname: str) -> Iterator[Finding]:
@@ -56,7 +55,10 @@ def evaluate_host_name_mismatch(view: StatusView, hostname: str) -> Iterator[Fin
     if hostname == LOCALHOST or is_named_after(host, hostname):
         return
     detail = f"its name in the mesh is {host}, but its hostname is {hostname}"
-    hint = f"if this is unintended, run on the primary: certmesh host rename {host} {hostname}"
+    hint = Sentence(
+        t"if this is unintended, run "
+        t"{Command(f'certmesh host rename {host} {hostname}', on='the primary')}"
+    )
     yield Finding("name", "skip", detail, hint)
 
 
@@ -93,8 +95,9 @@ def evaluate_key_holder_reachability(
             f"{endpoint.host} is unreachable at {addresses}: this host cannot reach the CA while "
             f"{endpoint.host} is primary"
         )
-        hint = (
-            f"on {endpoint.host}: certmesh up; if it is already running, check firewalls and routes"
+        hint = Sentence(
+            t"{Command('certmesh up', on=endpoint.host)}; if it is already running, check "
+            t"firewalls and routes"
         )
         yield Finding(STANDBY, "warn", detail, hint)
     if not unreachable:
@@ -102,7 +105,7 @@ def evaluate_key_holder_reachability(
         yield Finding(STANDBY, "ok" if holders else "skip", f"key holders: {names}")
 
 
-def evaluate_standby_readiness(view: StatusView, nominate_command: str) -> Iterator[Finding]:
+def evaluate_standby_readiness(view: StatusView, nominate_command: Wording) -> Iterator[Finding]:
     """Describe standbys that the broker has no problem with, or suggest `nominate_command`."""
     if view.node.mesh is None:
         yield Finding(STANDBY, "skip", "this host is not a member of any mesh")
@@ -121,7 +124,7 @@ def evaluate_standby_readiness(view: StatusView, nominate_command: str) -> Itera
         standby for standby in standby_text.list_standbys(view.standbys) if standby.missed_by
     ]:
         for standby in partitioned:
-            hint = f"on {standby.missed_by[0]}: certmesh doctor"
+            hint = Command("certmesh doctor", on=standby.missed_by[0])
             yield Finding(
                 STANDBY,
                 "warn",
@@ -135,12 +138,14 @@ def evaluate_standby_readiness(view: StatusView, nominate_command: str) -> Itera
     ]:
         mode = view.takeover.mode if view.takeover else None
         if mode == "unwitnessed":
-            yield Finding(STANDBY, "warn", survival.describe(view).text, "certmesh host list")
+            yield Finding(
+                STANDBY, "warn", survival.describe(view).text, Command("certmesh host list")
+            )
         else:
             condition = " once you promote it" if mode == "manual" else ""
             yield Finding(STANDBY, "ok", f"{abbreviate_list(ready)} can take over{condition}")
     else:
-        yield Finding(STANDBY, "skip", "no standby is ready", "certmesh standby list")
+        yield Finding(STANDBY, "skip", "no standby is ready", Command("certmesh standby list"))
 
 
 def check_peer_discovery(node: DoctorContext) -> Iterator[Finding]:
@@ -161,7 +166,10 @@ def evaluate_peer_discovery(view: PeersView, *, mdns: bool) -> Iterator[Finding]
     unreachable = [probe for probe in view.sightings if probe.claim is None]
     for probe in unreachable:
         location = f" at {probe.address}" if probe.address else ""
-        hint = f"on {probe.host}: certmesh status; also check for a firewall blocking its port"
+        hint: Wording = Sentence(
+            t"{Command('certmesh status', on=probe.host)}; also check for a firewall blocking its "
+            t"port"
+        )
         detail = f"cannot reach {probe.host}{location}: {probe.error or 'no response'}"
         yield Finding(DISCOVERY, "warn", detail, hint)
     reports = [probe.claim for probe in view.sightings if probe.claim is not None]

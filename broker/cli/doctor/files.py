@@ -18,6 +18,7 @@ from broker.common.errors import SettingsError
 from broker.common.runtime.files import is_group_shared_directory
 from broker.common.runtime.paths import Paths
 from broker.common.runtime.unsafe_dirs import reject_dirs_other_users_could_create
+from broker.common.sentences import Command, Wording
 from broker.common.settings.sections import Settings
 from broker.common.text import abbreviate_list
 
@@ -50,7 +51,7 @@ def check_file_permissions(node: DoctorContext) -> Iterator[finding.Finding]:
     try:
         reject_dirs_other_users_could_create(paths)
     except SettingsError as error:
-        yield finding.Finding(NAME, "fail", error.detail, error.hint)
+        yield finding.Finding(NAME, "fail", error.detail, error.marked_hint)
         return
     locked_out = account.find_if_locked_out(control.find_installed_systemd_unit(paths.home))
     owner = locked_out.pw_uid if locked_out else paths.home.stat().st_uid
@@ -66,7 +67,10 @@ def check_file_permissions(node: DoctorContext) -> Iterator[finding.Finding]:
 
 
 def evaluate_file_permissions(
-    files: Sequence[FileOwnerAndMode], missing: Sequence[Path], owner: int | None, fix_command: str
+    files: Sequence[FileOwnerAndMode],
+    missing: Sequence[Path],
+    owner: int | None,
+    fix_command: Wording,
 ) -> Iterator[finding.Finding]:
     """Yield findings for missing directories, exposed secrets and wrong owners.
 
@@ -97,7 +101,9 @@ def evaluate_file_permissions(
         ownership = f"{_lookup_user_name(wrong_owner[0].uid)}, not {_lookup_user_name(owner)}"
         detail = f"{abbreviate_list(file.path for file in wrong_owner)} belongs to {ownership}"
         tops = shlex.join(map(str, _find_tops(wrong_owner, files)))
-        yield finding.Finding(NAME, "fail", detail, f"sudo chown -Rh {_format_owner(owner)} {tops}")
+        yield finding.Finding(
+            NAME, "fail", detail, Command(f"sudo chown -Rh {_format_owner(owner)} {tops}")
+        )
     if not (missing or exposed or wrong_owner):
         ownership = (
             "owned by the users in [users]"

@@ -5,6 +5,7 @@ from pathlib import Path
 import msgspec
 
 from broker.cli.terminal.check_output import State
+from broker.common.sentences import Wording
 
 
 class RestrictPermissionsFix(msgspec.Struct, frozen=True):
@@ -50,11 +51,19 @@ class Finding(msgspec.Struct, frozen=True):
 
     name: str
     state: State
-    detail: str
-    hint: str = ""
+    detail: Wording
+    hint: Wording = ""
     remedies: tuple[Remedy, ...] = ()
-    summary: str = ""
+    summary: Wording = ""
     """`detail` without the underlying error, which only `-v` and `--json` show."""
+
+    @property
+    def marked_detail(self) -> Wording:
+        return self.detail
+
+    @property
+    def marked_hint(self) -> Wording:
+        return self.hint
 
     def shorten(self) -> Finding:
         return msgspec.structs.replace(self, detail=self.summary or self.detail)

@@ -6,11 +6,13 @@ from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
 from broker.cli.terminal.check_output import State
 from broker.common.display import health
+from broker.common.sentences import Command
 from broker.wire import released_wording
-from broker.wire.monitoring.problems import Action, HealthProblem, ProblemCode
+from broker.wire.monitoring.problems import HealthProblem, ProblemCode, build_action
 from broker.wire.monitoring.sharing import NAME_OMITS_STANDBY
 
 NAME = "health"
+_DOCTOR = Command("certmesh doctor")
 CHECK_BY_CODE: dict[str, str] = {
     ProblemCode.CA_EXPIRED: "ca",
     ProblemCode.CA_EXPIRING: "ca",
@@ -54,11 +56,12 @@ def list_faulty_sites(node: DoctorContext) -> set[str]:
 def to_finding(name: str, problem: HealthProblem) -> Finding:
     state: State = "fail" if problem.severity == "error" else "warn"
     detail = health.explain(problem)
-    hint = health.format_remedy(problem) or problem.remedy
-    action = problem.action or Action(problem.remedy)
-    if action == Action("certmesh doctor"):  # the reader was sent here to learn the cause
+    hint = health.format_remedy(problem) or problem.marked_remedy
+    action = problem.action or build_action(problem.marked_remedy)
+    if action.command == _DOCTOR.text and not action.host and not action.advice:
+        # The reader was sent here to learn the cause.
         return Finding(name, state, detail)
-    return Finding(name, state, detail, hint, summary=problem.summary)
+    return Finding(name, state, detail, hint, summary=problem.marked_summary)
 
 
 def _find_check(node: DoctorContext, problem: HealthProblem) -> str | None:

@@ -9,10 +9,13 @@ from broker.cli.doctor.finding import Finding
 from broker.cli.node.subprocesses import HelperProcessErrorOutput, run_python_module_in_subprocess
 from broker.common import path_checks
 from broker.common.errors import ErrorCode
+from broker.common.sentences import Command, Sentence
 from broker.wire.cluster.audit import AuditVerificationResult
 
 NAME = "ledger"
-HINT = "run certmesh down, then restore a backup (see docs/guides/recover.md)"
+HINT = Sentence(
+    t"run {Command('certmesh down')}, then restore a backup (see docs/guides/recover.md)"
+)
 
 
 def check_ledger_hash_chain(node: DoctorContext) -> Iterator[Finding]:
@@ -51,7 +54,7 @@ def evaluate_verifier_output(output: bytes, status: int) -> Finding:
     except msgspec.MsgspecError, UnicodeDecodeError:
         return Finding(NAME, "fail", f"the verifier exited with status {status}", "see log/")
     if verdict.first_bad == 0 and (error := _parse_ledger_read_error(output)) is not None:
-        return Finding(NAME, "fail", error.detail, error.hint)
+        return Finding(NAME, "fail", error.detail, error.marked_hint)
     if verdict.first_bad is not None:
         location = f"row {verdict.first_bad}: " if verdict.first_bad else ""
         return Finding(NAME, "fail", f"{location}{verdict.detail}", HINT)

@@ -18,6 +18,7 @@ from broker.common import path_checks
 from broker.common.errors import MeshError
 from broker.common.host import container
 from broker.common.host.addresses import detect_addresses, is_local_address
+from broker.common.sentences import Command, Sentence, Wording
 from broker.common.settings import advertised_addresses
 from broker.common.settings.probe_target import TLSProbeTarget
 from broker.common.text import abbreviate_list
@@ -173,7 +174,7 @@ def check_ports_and_addresses(node: DoctorContext) -> Iterator[Finding]:
 
 
 def evaluate_ports(
-    ports: list[PortStatus], *, should_listen: bool, ps_command: str
+    ports: list[PortStatus], *, should_listen: bool, ps_command: Wording
 ) -> Iterator[Finding]:
     """Yield findings for ports that are closed, unusable or used by another program.
 
@@ -243,9 +244,9 @@ def evaluate_address_family(
         "this host is unreachable: it listens only on IPv4, but its addresses are "
         f"{abbreviate_list(detected)}"
     )
-    hint = (
-        'in certmesh.toml, set [listen] enroll = "[::]:7642" and mesh = "[::]:7643", then run '
-        "certmesh reload"
+    hint = Sentence(
+        t'in certmesh.toml, set [listen] enroll = "[::]:7642" and mesh = "[::]:7643", then '
+        t"run {Command('certmesh reload')}"
     )
     yield Finding(ADDRESSES, "fail", detail, hint)
 

@@ -1,6 +1,6 @@
 """Check that the broker and workers are running, responding and using the current settings."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 import msgspec
 
@@ -13,6 +13,7 @@ from broker.cli.node.timer import read_sync_timer_interval_s
 from broker.cli.service import control
 from broker.common.duration import format_age, format_duration
 from broker.common.errors import MeshError
+from broker.common.sentences import FormatCommand
 from broker.common.text import abbreviate_list
 from broker.wire.node import ListWorkers, WorkersView
 
@@ -61,7 +62,7 @@ def _check_sync_timer_runs_on_schedule(node: DoctorContext, every_s: int) -> Fin
 
 
 def evaluate_processes(
-    facts: NodeProcessStatus, format_command: Callable[[str], str]
+    facts: NodeProcessStatus, format_command: FormatCommand
 ) -> Iterator[Finding]:
     """Yield findings for the broker, the workers and any outdated settings."""
     up = format_command("up")

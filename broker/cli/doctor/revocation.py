@@ -15,6 +15,7 @@ from broker.cli.node.subprocesses import build_helper_crash_error, run_python_mo
 from broker.cli.service import check_firewall
 from broker.cli.terminal.check_output import State
 from broker.cli.terminal.polling import poll_until_result_or_timeout
+from broker.common.sentences import Command, Sentence, Wording, with_sudo
 from broker.common.settings.sections import HookSettings
 from broker.wire.console_api import CRLProbeReport, CRLProbeResult, CRLState
 from broker.wire.hosts.renewal import CRL_REISSUE_BITS
@@ -39,33 +40,38 @@ CRL_STATE_MESSAGES: dict[CRLState, tuple[State, str]] = {
     "open": ("skip", "does not request a client certificate"),
     "silent": ("skip", "is not responding"),
 }
-CONFIG_COMMAND = "`certmesh trust check --for PROXY --site {site} --backend PORT --managed`"
-WRITTEN_SITE_HINTS: dict[CRLState, str] = {
+CONFIG_COMMAND = Sentence(
+    t"`{Command('certmesh trust check --for PROXY --site {site} --backend PORT --managed')}`"
+)
+WRITTEN_SITE_HINTS: dict[CRLState, Sentence] = {
     "none": "remove any other server block for this name, and any line of your own that turns "
-    "the check off; then run: {edit}",
-    "shut": "see the proxy's log, remove any other server block for this name, and run: {edit}",
+    "the check off; then run: " + Command("{edit}"),
+    "shut": "see the proxy's log, remove any other server block for this name, and run: "
+    + Command("{edit}"),
 }
 """The advice for a site that `cert add --backend` wrote."""
-SITE_FINDINGS: dict[CRLState, tuple[State, str, str]] = {
+SITE_FINDINGS: dict[CRLState, tuple[State, str, Wording]] = {
     "newest": ("ok", "enforces the newest CRL", ""),
     "old": (
         "fail",
         "enforces an outdated CRL and accepts recently revoked certificates",
-        "see why this host has not fetched the CRL: certmesh logs roster-sync",
+        Sentence(
+            t"see why this host has not fetched the CRL: {Command('certmesh logs roster-sync')}"
+        ),
     ),
     "none": (
         "fail",
         "accepts a revoked certificate",
-        (
-            f"give the proxy the configuration from {CONFIG_COMMAND} in place of any other for "
-            "this name, on every address, and reload it; if the site is gone, remove it from "
-            "check.sites"
+        Sentence(
+            t"give the proxy the configuration from {CONFIG_COMMAND} in place of any other "
+            t"for this name, on every address, and reload it; if the site is gone, remove it "
+            t"from check.sites"
         ),
     ),
     "shut": (
         "warn",
         "fails or refuses without a verdict from the revocation check",
-        f"compare the proxy's configuration with {CONFIG_COMMAND}; see its log",
+        Sentence(t"compare the proxy's configuration with {CONFIG_COMMAND}; see its log"),
     ),
     "silent": (
         "warn",
@@ -112,7 +118,7 @@ def check_services_use_current_crl(node: DoctorContext) -> Iterator[Finding]:
         disputed=node.disputed_sites,
         check_address=node.settings.listen.check,
         edit_commands={
-            url: f"sudo {node.format_command(f'cert edit {site.label}')}"
+            url: with_sudo(node.format_command(f"cert edit {site.label}"))
             for site in site_records.list_live(node.cli.home)
             for url in site.tested
         },
@@ -156,7 +162,7 @@ def evaluate_crl_probes(
     is_inconclusive: bool = False,
     disputed: Collection[str] = (),
     check_address: str = "",
-    edit_commands: Mapping[str, str] | None = None,
+    edit_commands: Mapping[str, Sentence] | None = None,
 ) -> Iterator[Finding]:
     """Yield one finding per probed service and site.
 
@@ -182,12 +188,14 @@ def evaluate_crl_probes(
             message = INCONCLUSIVE
             hint = ""
         if site.has == "shut" and (firewall := check_firewall.format_advice(check_address)):
-            hint = f"{hint}; also, {firewall}"
+            hint = Sentence(t"{hint}; also, {firewall}")
         name = site.target.removeprefix("tcp://")
         if name in disputed:
             state = "warn"
             (message, hint) = DISPUTED
-        yield Finding(NAME, state, f"{name} {message}", hint.format(site=name, edit=edit))
+        yield Finding(
+            NAME, state, Sentence(t"{name} {message}"), hint.format(site=name, edit=str(edit))
+        )
 
 
 def _evaluate_crl_probe(probe: CRLProbeResult, hooks_without_crl_event: list[str]) -> Finding:

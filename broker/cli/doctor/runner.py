@@ -83,6 +83,6 @@ def run_checks(node: DoctorContext, skipped: Collection[str]) -> Iterator[Findin
                     node.settled_checks.add(name)
                 yield finding
         except MeshError as error:
-            yield Finding(name, "fail", error.detail, error.hint)
+            yield Finding(name, "fail", error.detail, error.marked_hint)
         except OSError as error:
             yield Finding(name, "fail", f"cannot run this check: {error}")

@@ -15,6 +15,7 @@ from broker.cli.node.privileges import ACCOUNT, run_as_root_if_started_as_root
 from broker.cli.node.timer import read_sync_timer_interval_s
 from broker.cli.service import unit_warnings
 from broker.cli.terminal.check_output import State
+from broker.common import sentences
 from broker.common.certfiles import chain_check
 from broker.common.clock import wall_clock_s
 from broker.common.deploy import container_lookup
@@ -24,6 +25,7 @@ from broker.common.display.health import is_listed_as_request
 from broker.common.errors import MalformedMessageError, PeerUnreachableError
 from broker.common.host import service_files
 from broker.common.runtime import process_handle
+from broker.common.sentences import Command, Sentence, Wording, with_sudo
 from broker.common.settings.probe_target import parse_tls_probe_target
 from broker.wire.monitoring.problems import ProblemCode
 
@@ -68,7 +70,7 @@ def check_served_certificates(node: DoctorContext) -> Iterator[Finding]:
 
 
 def evaluate_served_certificates(
-    results: list[ServedSerialProbeResult], serial: str, hook_log: str
+    results: list[ServedSerialProbeResult], serial: str, hook_log: Wording
 ) -> Iterator[Finding]:
     """Yield one finding per target. `hook_log` is the command that explains a missed reload."""
     for result in results:
@@ -82,7 +84,7 @@ def evaluate_served_certificates(
         elif result.serial != serial:
             old = f"{result.target} serves {short_serial(result.serial)}"
             detail = f"{old}, but the live certificate is {short_serial(serial)}"
-            yield Finding(NAME, "fail", detail, f"reload that service; see {hook_log}")
+            yield Finding(NAME, "fail", detail, Sentence(t"reload that service; see {hook_log}"))
         elif result.rejection:
             detail = f"clients reject what {result.target} serves: {result.rejection}"
             yield Finding(NAME, "fail", detail, "have that service load the live fullchain.pem")
@@ -102,12 +104,20 @@ def check_deployments(node: DoctorContext) -> Iterator[Finding]:
         if is_listed_as_request(node.status, entry):
             continue
         if entry.host != own_host:
-            yield Finding("deployments", "warn", entry.problem, entry.hint, summary=entry.summary)
+            yield Finding(
+                "deployments",
+                "warn",
+                entry.marked_problem,
+                entry.marked_hint,
+                summary=entry.summary,
+            )
         elif entry.kind == "host":
             continue
         elif entry.problem:
             state: State = "warn" if entry.state == "waiting" else "fail"
-            yield Finding("deployments", state, entry.problem, entry.hint, summary=entry.summary)
+            yield Finding(
+                "deployments", state, entry.marked_problem, entry.marked_hint, summary=entry.summary
+            )
         elif entry.state == "unknown":
             yield Finding("deployments", "skip", f"{entry.name} has not been checked yet")
         elif entry.state == "served":
@@ -121,7 +131,9 @@ def check_sources(node: DoctorContext) -> Iterator[Finding]:
     for config in _read_configs(node):
         if detail := node.find_source_use(config):
             edit = node.format_command(f"cert edit {config.label}")
-            hint = f"make it read the files in {config.place}; for the settings, run: {edit}"
+            hint = Sentence(
+                t"make it read the files in {config.place}; for the settings, run: {edit}"
+            )
             yield Finding("sources", "warn", detail, hint)
 
 
@@ -144,19 +156,21 @@ def check_sites(node: DoctorContext) -> Iterator[Finding]:
 def _check_site(
     node: DoctorContext, site: site_records.SiteRecord, config: ServiceDescription | None
 ) -> Iterator[Finding]:
-    hint = f"sudo {node.format_command(site.trial.command if site.trial else site.command)}"
+    hint = with_sudo(node.format_command(site.trial.command if site.trial else site.command))
     if site.trial:
         yield Finding("sites", "fail", f"a change to {site.file} was interrupted", hint)
     elif config is None:
         if site.is_live:
             remove = node.format_command(f"cert remove {site.label}")
             detail = f"nothing renews the certificate of {site.file}"
-            yield Finding("sites", "warn", detail, f"{hint}; or to end it: sudo {remove}")
+            yield Finding(
+                "sites", "warn", detail, Sentence(t"{hint}; or to end it: {with_sudo(remove)}")
+            )
     elif config.unfinished and node.status:
         return  # the check of the deployments reports it, unless the command is still running
     elif site.text and not site.is_live:
         edit = node.format_command(f"cert edit {site.label}")
-        yield Finding("sites", "fail", f"{site.file} is missing", f"sudo {edit}")
+        yield Finding("sites", "fail", f"{site.file} is missing", with_sudo(edit))
     elif not site.text or config.backend != site.backend:
         detail = f"the command that sets up the site of {site.label} has not finished"
         yield Finding("sites", "warn", detail, hint)
@@ -165,7 +179,7 @@ def _check_site(
 
 
 def _check_guard(node: DoctorContext, site: site_records.SiteRecord) -> Iterator[Finding]:
-    hint = f"sudo {node.format_command(f'cert edit {site.label}')}"
+    hint = with_sudo(node.format_command(f"cert edit {site.label}"))
     if not site.reaches_check(node.settings.listen.check):
         detail = f"{site.label} admits nobody, because the check is not at {site.check}"
         yield Finding("sites", "fail", detail, hint)
@@ -192,7 +206,7 @@ def _check_addresses(node: DoctorContext, sites: list[site_records.SiteRecord]) 
                 "to start"
             )
             edit = node.format_command(f"cert edit {site.label}")
-            findings.append(Finding("sites", "fail", detail, f"sudo {edit}"))
+            findings.append(Finding("sites", "fail", detail, with_sudo(edit)))
     return findings
 
 
@@ -220,7 +234,7 @@ def _check_renamed_containers(node: DoctorContext) -> Iterator[Finding]:
         edit = f"cert edit {config.label} --container {name}"
         if name and not _is_reported(node, f"certmesh {edit}"):
             detail = f"{config.container} is gone, and nothing reloads {name}, which has its files"
-            yield Finding("containers", "warn", detail, f"sudo {node.format_command(edit)}")
+            yield Finding("containers", "warn", detail, with_sudo(node.format_command(edit)))
 
 
 def _is_reported(node: DoctorContext, command: str) -> bool:
@@ -237,12 +251,12 @@ def _check_container_signals(node: DoctorContext) -> Iterator[Finding]:
     for (kind, name), command in commands.items():
         if _DOCKER_KILL.search(" ".join(command)):
             add = "cert add SERVICE --name NAME --container CONTAINER --probe PORT"
-            hint = (
-                f"replace it with {node.format_command(add)}, and recreate the container with any "
-                "volume that this prints"
+            hint = Sentence(
+                t"replace it with {node.format_command(add)}, and recreate the container with any "
+                t"volume that this prints"
             )
             if kind == "hook":
-                hint += f"; then run: {node.format_command(f'hook remove {name}')}"
+                hint += Sentence(t"; then run: {node.format_command(f'hook remove {name}')}")
             risk = "after which the container may not start with Docker"
             yield Finding("containers", "warn", f"the {kind} {name} runs docker kill, {risk}", hint)
 
@@ -257,7 +271,9 @@ def _check_docker_group(node: DoctorContext) -> Iterator[Finding]:
     if owner != ACCOUNT:
         return  # a person's own account may need the group
     pids = [program.pid for program in node.supervised_programs or ()]
-    steps = [f"sudo gpasswd -d {ACCOUNT} docker"] if ACCOUNT in docker.gr_mem else []
+    steps: list[Sentence] = (
+        [Command(f"sudo gpasswd -d {ACCOUNT} docker")] if ACCOUNT in docker.gr_mem else []
+    )
     has_group = any(docker.gr_gid in process_handle.read_ids(pid, "Groups") for pid in pids)
     subject = f"the user {ACCOUNT} is" if steps else "the running node is still"
     # A timer member's processes end with each run, and `up` would replace its timer.
@@ -265,7 +281,7 @@ def _check_docker_group(node: DoctorContext) -> Iterator[Finding]:
         steps += [node.format_command("down"), node.format_command("up")]
     if steps:
         detail = f"{subject} in the docker group, which amounts to root"
-        hint = f"once no hook runs docker, run: {' && '.join(steps)}"
+        hint = "once no hook runs docker, run: " + sentences.join(" && ", steps)
         yield Finding("containers", "warn", detail, hint)
 
 

@@ -25,7 +25,7 @@ def check_settings_file(node: DoctorContext) -> Iterator[Finding]:
         if node.settings_error is None:
             check_address_lists(node.settings, str(node.cli.settings_file))
     except SettingsError as error:
-        yield Finding(NAME, "warn", error.detail, error.hint)
+        yield Finding(NAME, "warn", error.detail, error.marked_hint)
     else:
         yield evaluate_settings_file(node.cli.settings_file, node.settings_error)
 
@@ -34,4 +34,4 @@ def evaluate_settings_file(file: Path, error: MeshError | None) -> Finding:
     """Return the finding for the settings file and its validation error, if any."""
     if error is None:
         return Finding(NAME, "ok", str(file))
-    return Finding(NAME, "fail", error.detail, error.hint)
+    return Finding(NAME, "fail", error.detail, error.marked_hint)

@@ -13,7 +13,9 @@ from broker.cli.ssh import client, config, server
 from broker.common.errors import ConflictError
 from broker.common.host import openssh, sshd, sshd_usage
 from broker.common.host.openssh import SSHServer, SSHSetup
+from broker.common.sentences import Sentence
 from broker.wire.people.ssh import GetSSHTrust
+from broker.wire.released_wording import read_commands
 
 NAME = "ssh"
 
@@ -42,12 +44,14 @@ def _check_updates(node: DoctorContext, setup: SSHSetup) -> Iterator[Finding]:
         yield Finding(NAME, "fail", detail, openssh.DISABLE_HINT)
     elif node.status is not None and node.status.node.put_out:
         detail = "the mesh rejects this host, so OpenSSH may not get its revocations"
-        yield Finding(NAME, "fail", detail, f"rejoin the mesh, or: {openssh.DISABLE_HINT}")
+        yield Finding(
+            NAME, "fail", detail, Sentence(t"rejoin the mesh, or: {openssh.DISABLE_HINT}")
+        )
     elif not node.settings.ssh.enabled:
         detail = "ssh.enabled is off, so nothing updates the revocation lists"
         yield Finding(NAME, "fail", detail, openssh.ENABLE_HINT)
     elif (status := openssh.load_ssh_status()) is not None and status.report.state == "failed":
-        yield Finding(NAME, "fail", status.report.detail)
+        yield Finding(NAME, "fail", read_commands(status.report.detail))
     elif not setup.is_complete or (status is not None and status.report.outdated):
         detail = "the SSH configuration is incomplete or out of date"
         yield Finding(NAME, "warn", detail, openssh.ENABLE_HINT)
@@ -55,7 +59,9 @@ def _check_updates(node: DoctorContext, setup: SSHSetup) -> Iterator[Finding]:
 
 def _check_server(setup: SSHSetup, recorded: SSHServer, *, is_root: bool) -> Iterator[Finding]:
     if (daemon := sshd.find(recorded.pid_file)) is None:
-        yield Finding(NAME, "fail", "sshd is not running", f"start it, or: {openssh.DISABLE_HINT}")
+        yield Finding(
+            NAME, "fail", "sshd is not running", Sentence(t"start it, or: {openssh.DISABLE_HINT}")
+        )
         return
     endpoints: tuple[sshd.Endpoint, ...] = (sshd.Endpoint(recorded.address, recorded.port),)
     if is_root:
@@ -70,7 +76,7 @@ def _check_server(setup: SSHSetup, recorded: SSHServer, *, is_root: bool) -> Ite
                 )
                 server.require_no_other_user_ca(found)
         except ConflictError as error:
-            yield Finding(NAME, "warn", error.detail, error.hint)
+            yield Finding(NAME, "warn", error.detail, error.marked_hint)
     key = " ".join(openssh.read_file(Path(recorded.host_key)).decode(errors="replace").split()[:2])
     if key and all(proof.public_key != key for proof in recorded.proofs):
         detail = f"revoking this host would leave the key in {recorded.host_key} valid"
@@ -100,7 +106,7 @@ def _check_client() -> Iterator[Finding]:
         options = config.read_client_options()
         client.require_drop_in(options)
     except ConflictError as error:
-        yield Finding(NAME, "warn", error.detail, error.hint)
+        yield Finding(NAME, "warn", error.detail, error.marked_hint)
         return
     problem = client.find_algorithm_problem(options)
     yield Finding(NAME, "warn" if problem else "ok", problem or "ssh trusts the mesh's hosts")

@@ -7,6 +7,7 @@ from broker.cli.doctor.finding import Finding
 from broker.cli.truststore.anchor import get_trust_anchors
 from broker.cli.truststore.base import RootTrustState
 from broker.cli.truststore.discovery import STORE_KINDS, find_trust_stores
+from broker.common.sentences import Wording
 
 NAME = "trust stores"
 
@@ -25,7 +26,7 @@ def check_trust_stores(node: DoctorContext) -> Iterator[Finding]:
     yield evaluate_trust_stores(statuses, node.format_command("trust install"))
 
 
-def evaluate_trust_stores(statuses: Iterable[RootTrustState], install_command: str) -> Finding:
+def evaluate_trust_stores(statuses: Iterable[RootTrustState], install_command: Wording) -> Finding:
     """Combine the states of all trust stores into one finding."""
     rows = [status for status in statuses if status.state != "none"]
     installed = [status for status in rows if status.state == "installed"]

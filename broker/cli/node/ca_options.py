@@ -10,6 +10,7 @@ import msgspec
 from broker.cli.context import CLIContext
 from broker.cli.terminal.prompt import ask_text
 from broker.common.errors import MeshExistsError
+from broker.common.sentences import Command
 from broker.wire.hostname import is_dns_name, normalize_dns_name
 
 NO_DOMAIN = "none"
@@ -90,12 +91,12 @@ def require_existing_ca_matches(directory: Path, options: CAOptions) -> None:
     except OSError, ValueError:
         raise MeshExistsError(
             f"the mesh already exists, but the CA certificates in {directory} are unreadable",
-            hint="certmesh doctor",
+            hint=Command("certmesh doctor"),
         ) from None
     if options.constrain_root and ca_certificate.get_name_constraints(root) is None:
         raise MeshExistsError(
             "the mesh already exists, and its root has no name constraints; nothing was changed",
-            hint="to replace the root: certmesh ca rollover start --constrain-root",
+            hint=t"to replace the root: {Command('certmesh ca rollover start --constrain-root')}",
         )
     permitted = ca_certificate.list_permitted_subtrees(issuing)
     domains = (*options.domains, *filter(None, [options.host_domain.lstrip("*.")]))
@@ -113,7 +114,7 @@ def require_existing_ca_matches(directory: Path, options: CAOptions) -> None:
         raise MeshExistsError(
             "the mesh already exists, and its CA was created with other options; nothing was "
             "changed",
-            hint=f"certmesh ca reissue {' '.join(missing)}",
+            hint=Command(f"certmesh ca reissue {' '.join(missing)}"),
         )
 
 

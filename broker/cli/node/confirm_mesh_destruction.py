@@ -11,6 +11,7 @@ from broker.common.errors import (
     MalformedMessageError,
     NoMeshError,
 )
+from broker.common.sentences import Command
 from broker.wire.json_files import decode_json
 from broker.wire.node import Membership
 
@@ -48,6 +49,6 @@ def confirm_mesh_name(ctx: CLIContext, entered: str, mesh_name: str) -> str:
         raise ConflictError(
             f"this host belongs to the mesh {mesh_name}, not {escape_for_terminal(entered)}; "
             "nothing was changed",
-            hint="certmesh ca show",
+            hint=Command("certmesh ca show"),
         )
     return mesh_name

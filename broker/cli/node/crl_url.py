@@ -3,6 +3,7 @@
 from urllib.parse import urlsplit
 
 from broker.cli.context import CLIContext
+from broker.common.sentences import Command
 from broker.wire.authority.policy import normalize_crl_url
 from broker.wire.hosts.enrollment import CRLS_BYTES_MAX, CACertificatesAndCRLsReply
 from broker.wire.monitoring.problems import ProblemCode
@@ -23,8 +24,8 @@ def confirm_crl_url_works(ctx: CLIContext, crl_url: str) -> None:
         return
     ctx.screen.warn(
         ProblemCode.CRL_URL_UNUSABLE,
-        f"{problem}; clients that check revocation would reject new certificates. To serve the "
-        "CRL from this node: certmesh trust page --enable",
+        t"{problem}; clients that check revocation would reject new certificates. To serve the "
+        t"CRL from this node: {Command('certmesh trust page --enable')}",
     )
     ctx.confirm("Put this URL into certificates anyway?")
 

@@ -43,6 +43,7 @@ from broker.common.runtime.files import (
 from broker.common.runtime.paths import Paths
 from broker.common.runtime.privileges import FIRST_UNPRIVILEGED_PORT
 from broker.common.runtime.restart_backoff import DIRECTORY as STARTS
+from broker.common.sentences import Wording
 from broker.common.settings import users
 from broker.common.settings.sections import Settings
 from broker.common.settings.shared import read_file
@@ -327,7 +328,7 @@ def _open_nofollow(
 
 
 def check_process_users_match_settings(
-    supervisor: Supervisor, settings: Settings, stop_command: str
+    supervisor: Supervisor, settings: Settings, stop_command: Wording
 ) -> None:
     """Check that the running processes use the users in `settings`, before changing the node.
 
@@ -352,8 +353,8 @@ def check_process_users_match_settings(
         if _read_process_uid(program.pid) not in {None, expected_uid}:
             raise SettingsError(
                 f"[users]: {program.name} is not running as the expected uid {expected_uid}",
-                hint=f"run {stop_command}, then start the node again; the running processes were "
-                "not changed",
+                hint=t"run {stop_command}, then start the node again; the running processes were "
+                t"not changed",
             )
 
 

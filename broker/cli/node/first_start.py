@@ -17,7 +17,7 @@ import msgspec
 from broker.cli.context import CLIContext
 from broker.cli.node.subprocesses import HelperProcessErrorOutput
 from broker.cli.terminal import user_input
-from broker.common import path_checks
+from broker.common import path_checks, sentences
 from broker.common.clock import boottime_ms
 from broker.common.errors import MeshError
 from broker.common.runtime.exit_codes import Exit
@@ -43,8 +43,8 @@ def wait_until_node_belongs_to_mesh(ctx: CLIContext) -> bool:
     refused: Attempt | None = None
     with StopSignal() as stop:  # PID 1 ignores every signal that it has no handler for
         ctx.screen.print_note(
-            f"waiting for a mesh in {ctx.home}; run {ctx.format_command('init NAME')} or "
-            f"{ctx.format_command('join INVITE')}"
+            t"waiting for a mesh in {ctx.home}; run {ctx.format_command('init NAME')} or "
+            t"{ctx.format_command('join INVITE')}"
         )
         while not _is_mesh_membership_complete(ctx):
             if invite_file and boottime_ms() >= join_due_ms:
@@ -99,6 +99,8 @@ def _join_is_refused(ctx: CLIContext, invite: bytes) -> bool:
         ctx.screen.print_note("joined the mesh")
     with contextlib.suppress(msgspec.DecodeError):  # it has joined, is waiting or was killed
         error = msgspec.json.decode(done.stdout, type=HelperProcessErrorOutput)
-        ctx.screen.print_note("; ".join(filter(None, (f"cannot join: {error.detail}", error.hint))))
+        ctx.screen.print_note(
+            sentences.join("; ", filter(None, (f"cannot join: {error.detail}", error.marked_hint)))
+        )
         return done.returncode in FINAL_STATUSES and not error.to_exception().retryable
     return False

@@ -23,6 +23,7 @@ from broker.common import path_checks
 from broker.common.errors import ConflictError, MeshExistsError, SettingsError
 from broker.common.runtime.files import ensure_private_directory
 from broker.common.runtime.paths import Paths, resolve_node_paths
+from broker.common.sentences import Command, Sentence
 from broker.common.settings.loading import get_setting_types, load_settings, parse_settings
 from broker.common.settings.sections import Settings
 from broker.common.settings.values import parse_new_setting
@@ -154,16 +155,20 @@ def check_not_enrolled(home: Path) -> None:
         return
     paths = resolve_node_paths(file, load_settings(file))
     if path_checks.exists(paths.membership):
-        command = f"certmesh --home {shlex.quote(str(home))}"
+        command = Command(f"certmesh --home {shlex.quote(str(home))}")
         reset_hint = (
-            f"to destroy that mesh and start over, run {command} ca destroy, then retry; "
-            f"if this host was revoked, run {command} leave instead"
+            Sentence(
+                t"to destroy that mesh and start over, run {command} ca destroy, then retry; if "
+                t"this host was revoked, run {command} leave instead"
+            )
             if path_checks.exists(paths.authority)
-            else f"if that mesh no longer accepts this host, run {command} join --again INVITE"
+            else Sentence(
+                t"if that mesh no longer accepts this host, run {command} join --again INVITE"
+            )
         )
         raise MeshExistsError(
             f"the node in {home} already belongs to a mesh; nothing was changed",
-            hint=f"see {command} status; {reset_hint}; for a second node, use a different --home",
+            hint=t"see {command} status; {reset_hint}; for a second node, use a different --home",
         )
 
 

@@ -15,6 +15,7 @@ from broker.cli.node.settings_file import parse_toml, read_settings_text
 from broker.common import path_checks
 from broker.common.clock import wall_clock_s
 from broker.common.errors import MeshError, MeshExistsError
+from broker.common.sentences import Command
 from broker.wire.json_files import decode_json
 from broker.wire.mesh_api import InviteTicket
 from broker.wire.node import GetNode, Membership
@@ -101,7 +102,9 @@ def _require_settings_match(
     names = [".".join(name) for name in differing]
     hint = "to change a setting: " + ctx.format_command(f"config set {names[0]} VALUE")
     if NODE_NAME_KEY in differing:
-        hint = f"on the primary: certmesh host rename {membership.host} {differing[NODE_NAME_KEY]}"
+        hint = Command(
+            f"certmesh host rename {membership.host} {differing[NODE_NAME_KEY]}", on="the primary"
+        )
     raise MeshExistsError(
         f"the node in {ctx.home} already belongs to a mesh, with another {', '.join(names)}; "
         "nothing was changed",

@@ -12,6 +12,7 @@ from broker.common.display.name_resolution import NameResolution
 from broker.common.host import addresses, container, resolver, service_files
 from broker.common.mdns.messages import Address
 from broker.common.runtime.paths import Paths
+from broker.common.sentences import Command, Sentence, Wording
 from broker.common.settings.probe_target import parse_tls_probe_target
 from broker.common.settings.sections import Settings
 from broker.wire.hostname import is_ip_address
@@ -118,7 +119,7 @@ def judge(
         elif name in answers:
             yield _describe_answer(config, name, answers[name], is_here=is_here)
         elif not is_here:
-            hint = "the service runs on another machine, so have that one announce it"
+            hint: Wording = "the service runs on another machine, so have that one announce it"
             yield NameResolution(name, "unresolved", "nothing answers for it", hint=hint)
         elif is_ended(paths, config):
             yield NameResolution(name, "unresolved", "the service's certificate is revoked")
@@ -126,7 +127,7 @@ def judge(
             detail = f"this host does not announce it, because {find_obstacle(paths)}"
             yield NameResolution(name, "unresolved", detail, hint=NEEDS_DNS)
         else:
-            hint = f"to announce it, run: certmesh cert edit {config.label}"
+            hint = Sentence(t"to announce it, run: {Command(f'certmesh cert edit {config.label}')}")
             yield NameResolution(name, "unresolved", "nothing answers for it", hint=hint)
 
 
@@ -137,9 +138,9 @@ def _describe_answer(
     address = str((strangers or _sort(answer.addresses))[0])
     if not (strangers and is_here):
         return NameResolution(name, "resolves", f"{address} answers for it on this subnet", address)
-    hint = (
-        "rename that machine, or the service: "
-        f"certmesh cert edit {config.label} --add-name NEW.local --remove-name {name}"
+    hint: Wording = Sentence(
+        t"rename that machine, or the service: "
+        t"{Command(f'certmesh cert edit {config.label} --add-name NEW.local --remove-name {name}')}"
     )
     if answer.is_marked and name in config.announced:
         hint = "this host takes over when that one stops announcing it"

@@ -13,6 +13,7 @@ from broker.cli.context import CLIContext
 from broker.cli.node.home import SettingValues, parse_setting_options
 from broker.cli.terminal.arguments import HOST
 from broker.common.host import container
+from broker.common.sentences import Wording
 from broker.common.settings.advertised_addresses import WILDCARD_ADDRESSES, join_host_port
 from broker.wire.monitoring.problems import ProblemCode
 
@@ -136,17 +137,17 @@ def warn_about_bridge_network(ctx: CLIContext) -> None:
     if not ctx.node_option and container.is_on_bridge_network() and not ctx.settings.node.addresses:
         ctx.screen.warn(
             ProblemCode.NODE_BRIDGE_NETWORK,
-            f"{container.BRIDGE_NETWORK_WARNING}; {container.BRIDGE_NETWORK_HINT}",
+            t"{container.BRIDGE_NETWORK_WARNING}; {container.BRIDGE_NETWORK_HINT}",
         )
 
 
-def warn_if_named_localhost(ctx: CLIContext, host: str, advice: str) -> None:
+def warn_if_named_localhost(ctx: CLIContext, host: str, advice: Wording) -> None:
     """Only warn, because scripts may rely on that name."""
     if host == LOCALHOST:
         ctx.screen.warn(
             ProblemCode.NODE_NAMED_LOCALHOST,
-            f"this host's name in the mesh is {host}, which on every other machine means that "
-            f"machine itself; {advice}",
+            t"this host's name in the mesh is {host}, which on every other machine means that "
+            t"machine itself; {advice}",
         )
 
 

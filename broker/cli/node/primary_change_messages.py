@@ -36,12 +36,12 @@ def wait_for_takeover_and_print_result(ctx: CLIContext, api: APIClient, successo
     )
     if new_primary:
         ctx.screen.print_note(
-            f"{new_primary} is now the primary; to make this host primary again: "
-            f"{ctx.format_command('ca unlock')}, then {ctx.format_command('standby promote')}"
+            t"{new_primary} is now the primary; to make this host primary again: "
+            t"{ctx.format_command('ca unlock')}, then {ctx.format_command('standby promote')}"
         )
     else:
         ctx.screen.print_note(
-            f"{successor} has not taken over yet: {ctx.format_command('standby list')}"
+            t"{successor} has not taken over yet: {ctx.format_command('standby list')}"
         )
 
 
@@ -57,8 +57,8 @@ def print_other_node_is_primary_note(ctx: CLIContext, api: APIClient) -> None:
     is_answering = any(line.state == "primary" and line.ca == "unlocked" for line in view.lines)
     if view.phase == "following" and is_answering:
         ctx.screen.print_note(
-            f"this host is a standby, and {view.primary} is the primary; to swap roles: "
-            f"{ctx.format_command('standby promote')}"
+            t"this host is a standby, and {view.primary} is the primary; to swap roles: "
+            t"{ctx.format_command('standby promote')}"
         )
 
 

@@ -107,7 +107,8 @@ def _check_port_and_certificate(
         # The ports stay closed until the operator intervenes, so report the reason instead of
         # waiting.
         raise UnavailableError(
-            f"the processes are running, but {node.host} is not serving as the CA: {node.held}"
+            t"the processes are running, but {node.host} is not serving as the CA: "
+            t"{node.marked_held}"
         )
     if gateway is not None and closed_ports:
         return NodeReadiness(f"the mesh port {closed_ports[0]}", len(programs), locked, gateway.log)

@@ -56,7 +56,7 @@ def check_reload_is_possible(ctx: CLIContext, supervisor: Supervisor) -> None:
         if supervisor.fetch_build_id() not in {"", compute_build_id()}:
             raise ConflictError(
                 "the running version differs from the installed one",
-                hint=f"restart the node with: {ctx.format_command('up')}",
+                hint=t"restart the node with: {ctx.format_command('up')}",
             )
         check_process_users_match_settings(supervisor, ctx.settings, ctx.format_command("down"))
 
@@ -128,7 +128,7 @@ def apply_reload(ctx: CLIContext, supervisor: Supervisor, plan: ReloadResult) ->
     if has_share_memory_changed(ctx, supervisor):
         ctx.screen.warn(
             ProblemCode.SETTINGS_RESTART_NEEDED,
-            f"pool.share_memory takes effect after: {ctx.format_command('restart')}",
+            t"pool.share_memory takes effect after: {ctx.format_command('restart')}",
         )
     return ReloadResult(
         remaining, get_service_names_for_process_groups(changed_groups), locks_ca=plan.locks_ca

@@ -25,6 +25,7 @@ from broker.common.runtime.restart_backoff import (
     ProcessStartHistory,
     compute_settings_section_checksums,
 )
+from broker.common.sentences import Command, Sentence, Wording
 from broker.common.settings import shared
 from broker.common.settings.probe_target import PORT_MAX
 from broker.common.settings.sections import Settings
@@ -58,7 +59,9 @@ SECTIONS = {
 """The settings sections that each worker reads, besides the common and the shared ones."""
 
 _HTTP_SERVERS = (Service.ACME.value, Service.GATEWAY.value, Service.CONSOLE.value)
-_END_VISITS = "if a link from `open` still holds the port, first run: certmesh restart console"
+_END_VISITS = Sentence(
+    t"if a link from `open` still holds the port, first run: {Command('certmesh restart console')}"
+)
 _RESTART_LAST = (*_HTTP_SERVERS, Service.WATCHDOG.value, BROKER)
 _ENDPOINT = re.compile(r"\S+:([0-9]{1,5})")
 POLL_INTERVAL_MS = 100
@@ -144,9 +147,9 @@ def check_listen_addresses_bindable(settings: Settings, previous: Settings | Non
             if may_be_own and accepts_tcp_connections(endpoint):
                 continue
             reason = getattr(error, "strerror", None) or error
-            hint = "choose a free ADDRESS:PORT for [listen]; nothing was changed"
+            hint: Wording = "choose a free ADDRESS:PORT for [listen]; nothing was changed"
             if endpoint == settings.listen.dashboard_https and not is_lost:
-                hint = f"{_END_VISITS}; otherwise {hint}"
+                hint = Sentence(t"{_END_VISITS}; otherwise {hint}")
             raise SettingsError(f"cannot listen on {endpoint}: {reason}", hint=hint) from None
 
 

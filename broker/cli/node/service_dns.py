@@ -17,6 +17,7 @@ from broker.common.display.dns_records import format_address_record
 from broker.common.display.name_resolution import SEVERAL_LABELS, NameResolution
 from broker.common.host import resolver
 from broker.common.host.addresses import detect_addresses, is_local_address, normalize_ip
+from broker.common.sentences import Wording
 from broker.common.settings.advertised_addresses import choose_advertised_addresses, is_routable
 from broker.common.settings.probe_target import WILDCARD_LABEL, parse_tls_probe_target
 from broker.common.settings.sections import Settings
@@ -41,7 +42,7 @@ class DNSNote(msgspec.Struct, frozen=True):
     name: str
     address: str
     detail: str
-    hint: str
+    hint: Wording
 
 
 def list_own_addresses(settings: Settings) -> tuple[str, ...]:

@@ -22,10 +22,11 @@ from broker.cli.node.reload import (
 from broker.cli.node.supervisor import Supervisor
 from broker.cli.settings_backup import back_up_settings
 from broker.cli.settings_storage import write_settings_file
-from broker.common import path_checks
+from broker.common import path_checks, sentences
 from broker.common.errors import ConflictError, MeshError, SettingsError
 from broker.common.runtime import locks
 from broker.common.runtime.paths import resolve_node_paths
+from broker.common.sentences import Sentence, Wording
 from broker.common.settings import loading
 from broker.common.settings.sections import Settings
 from broker.wire.monitoring.problems import ProblemCode
@@ -124,11 +125,13 @@ def _confirm_lockout(ctx: CLIContext, before: str, after: str) -> None:
         return
     sites = site_records.list_live(ctx.home)
     if labels := [one.label for one in sites if one.check and not one.reaches_check(after)]:
-        repair = " and ".join(ctx.format_command(f"cert edit {label}") for label in labels)
+        repair = sentences.join(
+            " and ", (ctx.format_command(f"cert edit {label}") for label in labels)
+        )
         ctx.screen.warn(
             ProblemCode.CHECK_DISABLED,
-            f"without the check at {before}, nobody can open {', '.join(labels)}; to admit "
-            f"people again afterward, run as root: {repair}",
+            t"without the check at {before}, nobody can open {', '.join(labels)}; to admit people "
+            t"again afterward, run as root: {repair}",
         )
         ctx.confirm("Lock everyone out?")
 
@@ -137,16 +140,16 @@ def print_settings_change_notes(ctx: CLIContext, change: SettingsChange) -> None
     """Tell the user if the change is not in effect yet, or if it locked the CA."""
     if change.reload is None:
         if change.changed and path_checks.exists(ctx.paths.timer):
-            ctx.screen.print_note(f"this takes effect at the next {ctx.format_command('sync')}")
+            ctx.screen.print_note(t"this takes effect at the next {ctx.format_command('sync')}")
         elif change.changed:
             ctx.screen.print_note(
-                f"the node is not running; this takes effect at: {ctx.format_command('up')}"
+                t"the node is not running; this takes effect at: {ctx.format_command('up')}"
             )
     elif change.reload.locks_ca:
         state = "would be locked" if change.reload.dry_run else "is now locked"
         ctx.screen.warn(
             ProblemCode.CA_LOCKED,
-            f"the CA {state}; to issue certificates: {ctx.format_command('ca unlock')}",
+            t"the CA {state}; to issue certificates: {ctx.format_command('ca unlock')}",
         )
 
 
@@ -184,7 +187,7 @@ def _check_data_and_socket_paths_stay_valid(ctx: CLIContext, old: Settings, new:
     if is_moving and Supervisor(before).list_programs() is not None:
         raise ConflictError(
             "this setting cannot change while the node is running",
-            hint=f"stop it first: {ctx.format_command('down')}",
+            hint=t"stop it first: {ctx.format_command('down')}",
         )
     if path_checks.exists(before.membership) and not path_checks.exists(after.membership):
         raise ConflictError(
@@ -221,7 +224,9 @@ def _restore_settings(
         supervisor.restart_failed_programs()
         apply_reload(ctx, supervisor, plan_reload(ctx, supervisor))
     except MeshError:
-        hint = f"the previous settings are back in the file; run {ctx.format_command('restart')}"
+        hint: Wording = Sentence(
+            t"the previous settings are back in the file; run {ctx.format_command('restart')}"
+        )
     else:
         hint = "the previous settings are back in effect; correct the value and try again"
     return SettingsError(error.detail, hint=hint)

@@ -19,6 +19,7 @@ import msgspec
 
 from broker.common.duration import Duration, format_duration_exact
 from broker.common.errors import SettingsError
+from broker.common.sentences import Command
 from broker.common.settings import toml_parsing
 from broker.common.settings.hooks import RELOAD_EVENTS
 from broker.common.settings.sections import HookSettings, Settings
@@ -299,7 +300,7 @@ def _find_toml_text_with_expected_values(edits: Iterable[str], expected: Mapping
                 return text
     raise SettingsError(
         "cannot edit this settings file automatically because of its formatting",
-        hint="edit certmesh.toml by hand, then run certmesh config validate",
+        hint=t"edit certmesh.toml by hand, then run {Command('certmesh config validate')}",
     )
 
 

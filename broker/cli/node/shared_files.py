@@ -6,6 +6,7 @@ from broker.cli.context import CLIContext
 from broker.cli.terminal.pki_input import read_cert_key_or_csr_file
 from broker.common.errors import SettingsError
 from broker.common.runtime.secret_file import SECRET_BYTES_MAX
+from broker.common.sentences import Command
 from broker.common.settings import shared
 from broker.common.text import EncodingError, decode_text
 from broker.wire.monitoring.sharing import FILE_BYTES_MAX, FeatureChange
@@ -55,7 +56,7 @@ def _read_secret(path: str) -> bytes:
     except OSError as error:
         raise SettingsError(
             f"cannot read {path}: {error.strerror}",
-            hint="repeat certmesh notify add with --secret-file",
+            hint=t"repeat {Command('certmesh notify add')} with --secret-file",
         ) from None
     with contextlib.suppress(EncodingError):
         return decode_text(content).encode()

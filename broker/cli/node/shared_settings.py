@@ -16,7 +16,7 @@ from broker.cli.node import settings_change, settings_file
 from broker.cli.node.supervisor import Supervisor
 from broker.cli.settings_backup import back_up_settings
 from broker.cli.terminal.polling import poll_until_result_or_timeout
-from broker.common import path_checks
+from broker.common import path_checks, sentences
 from broker.common.errors import (
     ConflictError,
     DeadlineError,
@@ -104,7 +104,7 @@ def raise_unless_set_locally(
     if not is_repeat or feature.name in shared.read_file(ctx.paths.data):
         raise refusal
     ctx.screen.print_note(f"this stays a setting of this host only: {refusal.detail}")
-    ctx.screen.print_note(f"to share it later: {ctx.format_command('config share')}")
+    ctx.screen.print_note(t"to share it later: {ctx.format_command('config share')}")
 
 
 def fetch_view(ctx: CLIContext, *, local: bool = False) -> SharedSettingsView | None:
@@ -141,7 +141,7 @@ def change_locally(
     if switch in is_shared and result.changed:
         keys = " ".join(key for key, value in values.items() if value is not None)
         undo = ctx.format_command(f"config unset {keys}")
-        ctx.screen.print_note(f"only this host was changed; to follow the mesh again: {undo}")
+        ctx.screen.print_note(t"only this host was changed; to follow the mesh again: {undo}")
     return SharedSettingsChange(result.changed, result.reload is not None)
 
 
@@ -196,7 +196,7 @@ def share(
     try:
         stored = api.call(ShareSettings(tuple(changes)))
     except CANNOT_SHARE_NOW as error:
-        error.hint = "; ".join(filter(None, (error.hint, hint)))
+        error.marked_hint = sentences.join("; ", filter(None, (error.marked_hint, hint)))
         raise
 
     def has_arrived() -> bool | None:
@@ -210,7 +210,7 @@ def share(
     if not poll_until_result_or_timeout(has_arrived, timeout_ms):
         raise DeadlineError(
             "the change is stored on the primary, but has not reached this host yet",
-            hint=f"see {ctx.format_command('standby list')}, then repeat the command",
+            hint=t"see {ctx.format_command('standby list')}, then repeat the command",
         )
     has_file_changed = _edit_own_settings(ctx, own)
     view = poll_until_result_or_timeout(lambda: api.call(ReloadSettings()), timeout_ms)
@@ -218,7 +218,7 @@ def share(
     if poll_until_result_or_timeout(fetch_settled_view, timeout_ms) is None:
         ctx.screen.warn(
             ProblemCode.PROCESS_RESTARTING,
-            f"this node's processes are still restarting: {ctx.format_command('ps')}",
+            t"this node's processes are still restarting: {ctx.format_command('ps')}",
         )
     ctx.invalidate_settings()
     _warn_about_overrides(ctx, view, (each.feature for each in changes))

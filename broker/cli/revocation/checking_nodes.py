@@ -1,6 +1,7 @@
 """After a revocation, report which of the nodes that run the revocation check have the CRL."""
 
 from broker.cli.context import CLIContext
+from broker.common.sentences import Command
 from broker.wire.monitoring.problems import ProblemCode
 from broker.wire.revocation.enforcement import CheckReach
 
@@ -15,7 +16,9 @@ def print_reach(ctx: CLIContext, reach: CheckReach) -> None:
             ctx.screen.print_note("a change to a proxy in the last two minutes may not show yet")
     if reach.unverified and not ctx.json:
         hosts_text = ", ".join(reach.unverified)
-        ctx.screen.line(f"not verified that the sites ask it (see certmesh doctor): {hosts_text}")
+        ctx.screen.line(
+            t"not verified that the sites ask it (see {Command('certmesh doctor')}): {hosts_text}"
+        )
     for hosts, code, state in (
         (reach.lacking, ProblemCode.CHECK_OUTDATED, "does not have the new CRL yet"),
         (reach.away, ProblemCode.CHECK_OUTDATED, "is offline or not reporting"),
@@ -24,7 +27,7 @@ def print_reach(ctx: CLIContext, reach: CheckReach) -> None:
         for host in hosts:
             ctx.screen.report(
                 code,
-                f"{host} {state}, so its proxy may still admit the certificate; on that host: "
-                "certmesh doctor",
+                t"{host} {state}, so its proxy may still admit the certificate; "
+                t"{Command('certmesh doctor', on='that host')}",
                 host,
             )

@@ -18,6 +18,7 @@ from broker.common.clock import boottime_ms
 from broker.common.display import renamed_commands, revocation_report
 from broker.common.display.formatting import format_count, format_date
 from broker.common.errors import DeadlineError, MeshError, NotFoundError
+from broker.common.sentences import Command, Sentence, Wording
 from broker.common.text import abbreviate_list
 from broker.wire.certificates.inventory import HolderKind
 from broker.wire.monitoring.problems import ProblemCode
@@ -106,8 +107,8 @@ def _poll(ctx: CLIContext, verifier: Verifier, wait_ms: int) -> wire.RevocationR
 
 def note_machines_without_node(ctx: CLIContext, krl: str, *, has_hosts: bool = True) -> None:
     command = ctx.format_command(f"ssh export {krl} -o FILE")
-    advice = f"give machines without a node the new list: {command}"
-    ctx.screen.print_note(advice if has_hosts else f"no host enforces this for SSH; {advice}")
+    advice = Sentence(t"give machines without a node the new list: {command}")
+    ctx.screen.print_note(advice if has_hosts else t"no host enforces this for SSH; {advice}")
 
 
 def _note_crl(ctx: CLIContext) -> None:
@@ -121,14 +122,14 @@ def _note_crl(ctx: CLIContext) -> None:
 
 def report_remaining(ctx: CLIContext, access: wire.Access) -> None:
     command = (
-        f", run on {access.host}: certmesh {access.command}"
+        Sentence(t", run {Command(f'certmesh {access.command}', on=access.host)}")
         if access.host
-        else f": {ctx.format_command(renamed_commands.to_current(access.command))}"
+        else Sentence(t": {ctx.format_command(renamed_commands.to_current(access.command))}")
     )
     entry = revocation_report.format_access(access)
     ctx.screen.report(
         ProblemCode.ACCESS_REMAINS,
-        f"the {entry} still has access; if that should end too{command}",
+        t"the {entry} still has access; if that should end too{command}",
         access.name,
     )
 
@@ -181,9 +182,11 @@ class Report:
         self._parts[verifier] = reach if self._has_match else replace(reach, enforced_by=0)
         if self._ctx.json:
             return
-        others = {
+        others: dict[Wording, tuple[str, ...]] = {
             "not yet enforced by": reach.lacking,
-            "not enforced (sshd does not check the list; see certmesh doctor):": reach.ignoring,
+            Sentence(
+                t"not enforced (sshd does not check the list; see {Command('certmesh doctor')}):"
+            ): reach.ignoring,
             "not verified (the node cannot inspect sshd, or needs an upgrade):": reach.unverified,
             "not known (offline, on a timer or not reporting):": reach.away,
         }
@@ -203,7 +206,7 @@ class Report:
             screen.line(f"some {_NOUNS[verifier]}s may not have the newest revocations:")
         for state, hosts in others.items():
             if hosts:
-                screen.line(f"{state} {abbreviate_list(hosts, limit=HOSTS_SHOWN)}")
+                screen.line(t"{state} {abbreviate_list(hosts, limit=HOSTS_SHOWN)}")
 
     def finish(
         self, verifiers: Iterable[Verifier], name: str = "", also: Iterable[str] = ()
@@ -238,7 +241,7 @@ class Report:
         self._parts["cloned"] = hosts
         for host in hosts or ():
             problem = revocation_report.describe_clone(host, self._ctx.format_command)
-            self._ctx.screen.warn(ProblemCode.STANDBY_CLONED, problem.text, host)
+            self._ctx.screen.warn(ProblemCode.STANDBY_CLONED, problem.marked_text, host)
 
     def _note_former_hosts(self, hosts: tuple[str, ...] | None) -> None:
         """The CA cannot tell whether they still run, because they need not know its address."""

@@ -10,6 +10,7 @@ from typing import Literal
 from broker.cli.context import CLIContext
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.common.errors import MeshError
+from broker.common.sentences import Command, Sentence, Wording, assign_host
 from broker.wire.monitoring.problems import ProblemCode
 from broker.wire.people.sites import ListSites, SiteState
 
@@ -84,17 +85,18 @@ def warn(ctx: CLIContext, states: Mapping[str, State], consequence: str) -> None
         host = _get_host(site)
         code, obstacle = _OBSTACLES[state]
         if (code, host) not in warned:
-            text = f"{host} {obstacle}, so {site} {consequence}; {_advise(site, state)}"
+            text = Sentence(t"{host} {obstacle}, so {site} {consequence}; {_advise(site, state)}")
             ctx.screen.report(code, text, host)
 
 
-def _advise(site: str, state: State) -> str:
+def _advise(site: str, state: State) -> Wording:
     if state != "unchecked":
-        return "on that host: certmesh doctor"
-    return (
-        "start its proxy if that is stopped, or else, on that host: certmesh cert edit "
-        f"{site.partition('@')[0]} --allow none (for a site that you configure, see "
-        "certmesh trust check --managed)"
+        return Command("certmesh doctor", on="that host")
+    return Sentence(
+        t"start its proxy if that is stopped, or else, "
+        t"{Command(f'certmesh cert edit {site.partition("@")[0]} --allow none', on='that host')} "
+        t"(for a site that you configure, see "
+        t"{assign_host('that host', Command('certmesh trust check --managed'))})"
     )
 
 

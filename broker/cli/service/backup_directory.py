@@ -22,6 +22,7 @@ from broker.common import path_checks
 from broker.common.errors import ForbiddenError, SettingsError
 from broker.common.host import mounts
 from broker.common.runtime.files import DIRECTORY_MODE
+from broker.common.sentences import Command, Wording, with_sudo
 
 SETTING = "backup.directory"
 DROP_IN = "50-backup.conf"
@@ -53,7 +54,7 @@ def check(unit: SystemdUnit, directory: Path) -> None:
         )
     if (point := mounts.find_unmounted(directory)) is not None:
         raise SettingsError(
-            f"{SETTING}: no disk is mounted at {point}", hint=f"sudo mount {_quote(point)}"
+            f"{SETTING}: no disk is mounted at {point}", hint=Command(f"sudo mount {_quote(point)}")
         )
     for parent in reversed(directory.parents):
         if not os.path.isdir(parent):  # noqa: PTH112 (pathlib raises if access is denied)
@@ -64,8 +65,8 @@ def check(unit: SystemdUnit, directory: Path) -> None:
         if not os.access(parent, os.X_OK):
             raise SettingsError(
                 f"{SETTING}: the node's user may not enter {parent}",
-                hint=f"choose a directory outside it, or run: "
-                f"sudo setfacl -m u:{os.geteuid()}:x {_quote(parent)}",
+                hint="choose a directory outside it, or run: "
+                + Command(f"sudo setfacl -m u:{os.geteuid()}:x {_quote(parent)}"),
             )
 
 
@@ -75,7 +76,7 @@ def prepare(ctx: CLIContext, value: str, directory: Path) -> None:
         if not is_root:
             raise ForbiddenError(
                 f"only root can let the system service write to {directory}",
-                hint=f"sudo {format_command(ctx, value)}",
+                hint=with_sudo(format_command(ctx, value)),
             )
     try:
         with suppress(PermissionError):
@@ -153,7 +154,7 @@ def is_blocked_by_sandbox(unit: SystemdUnit, directory: Path) -> bool:
             return True
 
 
-def format_command(ctx: CLIContext, value: str) -> str:
+def format_command(ctx: CLIContext, value: str) -> Wording:
     return ctx.format_command(f"config set {SETTING} {shlex.quote(value)}")
 
 

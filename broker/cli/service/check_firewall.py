@@ -1,10 +1,11 @@
 """The firewall rule that lets containers reach the revocation check on a bridge's address."""
 
 from broker.common.host import addresses
+from broker.common.sentences import Command, Sentence, Wording
 from broker.common.settings.advertised_addresses import split_host_and_port
 
 
-def format_advice(address: str) -> str:
+def format_advice(address: str) -> Wording:
     """Return what a firewall must allow, or "" unless the check listens on a container bridge.
 
     The rule names every bridge, because a container on a Compose network also uses the address of
@@ -21,4 +22,5 @@ def format_advice(address: str) -> str:
         command = rule.format(networks[0])
     else:
         command = f"for net in {' '.join(networks)}; do {rule.format('$net')}; done"
-    return f"a firewall on this host must let its containers reach {address}; with ufw: {command}"
+    advice = f"a firewall on this host must let its containers reach {address}"
+    return Sentence(t"{advice}; with ufw: {Command(command)}")

@@ -13,6 +13,7 @@ from broker.cli.service.undoable_steps import apply_steps_or_roll_back
 from broker.cli.service.unit import SystemdUnit, build_systemd_unit, is_systemd_running
 from broker.common import path_checks
 from broker.common.errors import ForbiddenError, InternalError, MeshError, SettingsError
+from broker.common.sentences import Command, with_sudo
 
 INACTIVE_STATES = frozenset({"inactive", "failed"})
 STATE_PROPERTIES = "ActiveState,SubState,UnitFileState,Result,ExecMainStatus"
@@ -60,7 +61,8 @@ def reject_accidental_user_node(ctx: CLIContext, command: str) -> None:
         raise ForbiddenError(
             f"this host has a system service, but without sudo this command would create "
             f"a second node in {ctx.home}; nothing was changed",
-            hint=f"sudo certmesh {command}; for a node of your own, add --home {ctx.home}",
+            hint=t"{Command(f'sudo certmesh {command}')}; for a node of your own, add --home "
+            t"{ctx.home}",
         )
 
 
@@ -88,7 +90,7 @@ def start_with_systemd(ctx: CLIContext) -> bool:
         if unit.system and not is_root:
             raise ForbiddenError(
                 f"{unit.name} is a system service, which only root can start",
-                hint=f"sudo {ctx.format_command('up')}",
+                hint=with_sudo(ctx.format_command("up")),
             )
         if path_checks.exists(unit.timer_file):
             apply_steps_or_roll_back(build_install_steps(unit), ctx.screen.warn)

@@ -26,8 +26,9 @@ from broker.cli.service.preflight import is_world_executable
 from broker.cli.service.undoable_steps import UndoableStep
 from broker.cli.service.unit import ACCOUNT, SystemdUnit
 from broker.cli.settings_storage import write_settings_file
-from broker.common import path_checks
+from broker.common import path_checks, sentences
 from broker.common.errors import ConflictError, UnavailableError
+from broker.common.sentences import Sentence, Wording
 from broker.common.settings.hooks import STAGES, list_hook_executables
 from broker.common.settings.sections import HookSettings
 
@@ -55,7 +56,7 @@ class ConversionBlocker(msgspec.Struct, frozen=True):
 
     item: str
     reason: str
-    hint: str
+    hint: Wording
 
 
 Converter = Callable[[UnitConversion], Iterator[UndoableStep | ConversionBlocker]]
@@ -83,7 +84,7 @@ def plan(
             f"{unit.name} runs the node as the user {ACCOUNT} in a sandbox, where the following "
             "would stop working; nothing was changed\n"
             + "\n".join(f"{each.item}: {each.reason}" for each in blockers),
-            hint="\n".join(f"{each.item}: {each.hint}" for each in blockers),
+            hint=sentences.join("\n", (Sentence(t"{each.item}: {each.hint}") for each in blockers)),
         )
     return [result for result in results if isinstance(result, UndoableStep)]
 
@@ -110,7 +111,7 @@ def _convert_hook_without_grant(
     user = hook.user or ctx.settings.node.hook_user
     loses_user = move.from_root and user not in {"", "nobody", ACCOUNT}
     if loses_user and not move.unprivileged_hooks:
-        advice = f"{UNPRIVILEGED_ADVICE} {hook_problems.format_unit_advice(ctx, hook)}"
+        advice = Sentence(t"{UNPRIVILEGED_ADVICE} {hook_problems.format_unit_advice(ctx, hook)}")
         yield ConversionBlocker(item, f"it runs as {user}", advice)
     elif problem := find_program_problem(move, hook):
         yield ConversionBlocker(item, problem.reason, problem.hint)
@@ -127,9 +128,9 @@ def _convert_hook_files(move: UnitConversion) -> Iterator[UndoableStep | Convers
                 yield _describe_new_user(f"hook {name}")
                 continue
             add = move.ctx.format_command("hook add NAME -- systemctl start UNIT")
-            advice = (
-                f"{UNPRIVILEGED_ADVICE} move {file} to /usr/local/sbin, run it from a systemd unit "
-                f"({hook_problems.GUIDE}), then: {add}"
+            advice = Sentence(
+                t"{UNPRIVILEGED_ADVICE} move {file} to /usr/local/sbin, run it from a systemd "
+                t"unit ({hook_problems.GUIDE}), then: {add}"
             )
             yield ConversionBlocker(f"hook {name}", "it runs as root", advice)
 
@@ -186,7 +187,7 @@ def build_grant_step(
     try:
         polkit.require_rules_dir(grant, retry="run this command again")
     except UnavailableError as error:
-        return ConversionBlocker(item, error.detail, error.hint)
+        return ConversionBlocker(item, error.detail, error.marked_hint)
     file = polkit.get_rule_file_path(ctx.home, rule)
     return UndoableStep(
         f"add a polkit rule for {item}: {grant.description}",

@@ -14,6 +14,7 @@ from broker.cli.service import polkit, sandbox
 from broker.cli.service.unit import SystemdUnit
 from broker.common.duration import format_duration_exact
 from broker.common.errors import ConflictError, UnavailableError
+from broker.common.sentences import Command, Sentence, Wording, with_sudo
 from broker.common.settings.hooks import get_default_hook_events
 from broker.common.settings.sections import HookSettings, NodeSettings, Settings
 
@@ -25,7 +26,7 @@ class HookProblem(msgspec.Struct, frozen=True):
     """Why a hook cannot run, and what to do about it."""
 
     reason: str
-    hint: str
+    hint: Wording
 
 
 def is_root_node(settings: Settings) -> bool:
@@ -76,7 +77,7 @@ def find_missing_permission(
         with run_as_root_if_started_as_root():
             polkit.require_rules_dir(grant, _format_allow_command(ctx, hook))
     except UnavailableError as error:
-        return HookProblem(error.detail, error.hint)
+        return HookProblem(error.detail, error.marked_hint)
     return HookProblem(
         f"polkit does not let {grant.user} {grant.verb} {', '.join(grant.units)}",
         _format_allow_command(ctx, hook),
@@ -97,8 +98,10 @@ def find_sandbox_problem(ctx: CLIContext, hook: HookSettings) -> HookProblem | N
         moved = (f"/usr/local/bin/{program.name}", *hook.command[1:])
         return HookProblem(
             f"the systemd unit cannot see {program}",
-            f"{shlex.join(('sudo', 'install', str(program), moved[0]))} && "
-            f"{format_replace_command(ctx, hook, moved)}",
+            Sentence(
+                t"{Command(shlex.join(('sudo', 'install', str(program), moved[0])))} && "
+                t"{format_replace_command(ctx, hook, moved)}"
+            ),
         )
     return None
 
@@ -121,17 +124,19 @@ def find_missing_program(
     )
 
 
-def format_unit_advice(ctx: CLIContext, hook: HookSettings) -> str:
+def format_unit_advice(ctx: CLIContext, hook: HookSettings) -> Wording:
     """Advise moving a privileged command into a unit that the hook starts."""
     start = ("systemctl", "start", "UNIT")
     as_unit = msgspec.structs.replace(hook, user="")
-    return (
-        f"put the command in a systemd unit ({GUIDE}), then: "
-        f"{format_replace_command(ctx, as_unit, start)}"
+    return Sentence(
+        t"put the command in a systemd unit ({GUIDE}), then: "
+        t"{format_replace_command(ctx, as_unit, start)}"
     )
 
 
-def format_replace_command(ctx: CLIContext, hook: HookSettings, command: tuple[str, ...]) -> str:
+def format_replace_command(
+    ctx: CLIContext, hook: HookSettings, command: tuple[str, ...]
+) -> Wording:
     """Format the `hook add` line that gives a hook another command and keeps its options."""
     default = HookSettings(hook.name, command, get_default_hook_events(command))
     words = ["hook", "add", hook.name, "--replace"]
@@ -153,8 +158,8 @@ def _find_user_problem(
         node_user = polkit.get_hook_user_name(settings)
         if hook.user in {"", node_user}:
             return None
-        hint = (
-            f"if it needs no privileges: {without_user}; otherwise {format_unit_advice(ctx, hook)}"
+        hint: Wording = Sentence(
+            t"if it needs no privileges: {without_user}; otherwise {format_unit_advice(ctx, hook)}"
         )
         return HookProblem(
             f"it is set to run as {hook.user}, but this node's hooks run as {node_user}",
@@ -169,9 +174,11 @@ def _find_user_problem(
         pwd.getpwnam(user)
     except KeyError:
         hint = without_user if hook.user else ctx.format_command("config unset node.hook_user")
-        return HookProblem(f"its user {user} does not exist", f"create that user, or: {hint}")
+        return HookProblem(
+            f"its user {user} does not exist", Sentence(t"create that user, or: {hint}")
+        )
     return None
 
 
-def _format_allow_command(ctx: CLIContext, hook: HookSettings) -> str:
-    return f"sudo {ctx.format_command(f'hook allow {shlex.quote(hook.name)}')}"
+def _format_allow_command(ctx: CLIContext, hook: HookSettings) -> Wording:
+    return with_sudo(ctx.format_command(f"hook allow {shlex.quote(hook.name)}"))

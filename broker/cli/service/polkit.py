@@ -28,6 +28,7 @@ from broker.cli.service.unit import ROOT_VARIABLE, is_systemd_running
 from broker.common import errors, path_checks
 from broker.common.host import distro
 from broker.common.runtime.files import write_atomic
+from broker.common.sentences import Command, Wording
 from broker.common.settings.sections import Settings
 
 RULES = Path("/etc/polkit-1/rules.d")
@@ -162,10 +163,12 @@ def install_polkit_rule_for_hook(home: Path, hook: str, grant: PolkitGrant) -> P
         if not is_root:
             raise errors.ForbiddenError(
                 f"only root can grant this permission: {grant.description}",
-                hint=f"sudo certmesh --home {shlex.quote(str(home))} hook allow {hook}",
+                hint=Command(f"sudo certmesh --home {shlex.quote(str(home))} hook allow {hook}"),
             )
         file = get_rule_file_path(home, hook)
-        require_rules_dir(grant, f"sudo certmesh --home {shlex.quote(str(home))} hook allow {hook}")
+        require_rules_dir(
+            grant, Command(f"sudo certmesh --home {shlex.quote(str(home))} hook allow {hook}")
+        )
         canonical = PolkitGrant(
             grant.user, grant.verb, tuple(map(_resolve_canonical_unit_name, grant.units))
         )
@@ -174,13 +177,13 @@ def install_polkit_rule_for_hook(home: Path, hook: str, grant: PolkitGrant) -> P
         except OSError as error:
             raise errors.StorageError(
                 f"cannot write {file}: {error.strerror}",
-                hint="fix the problem, then run sudo certmesh --home "
-                f"{shlex.quote(str(home))} hook allow {hook}",
+                hint=t"fix the problem, then run "
+                t"{Command(f'sudo certmesh --home {shlex.quote(str(home))} hook allow {hook}')}",
             ) from None
     return canonical
 
 
-def require_rules_dir(grant: PolkitGrant, retry: str) -> None:
+def require_rules_dir(grant: PolkitGrant, retry: Wording) -> None:
     """Raise `UnavailableError` if polkit is not installed or too old. `retry` ends the hint."""
     if path_checks.is_dir(_get_polkit_rules_dir()):
         return
@@ -193,7 +196,7 @@ def require_rules_dir(grant: PolkitGrant, retry: str) -> None:
         )
     raise errors.UnavailableError(
         f"polkit is not installed, so {grant.user} cannot {grant.verb} any unit",
-        hint=f"{distro.format_install_hint('polkit')}, then: {retry}",
+        hint=t"{distro.format_install_hint('polkit')}, then: {retry}",
     )
 
 

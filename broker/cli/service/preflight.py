@@ -29,7 +29,7 @@ def check_and_build_unit(ctx: CLIContext, *, system: bool, every_s: int = 0) -> 
     if not is_systemd_running():
         raise UnavailableError(
             "systemd is not running on this host, so the service cannot be installed",
-            hint=f"configure your init system to run: {ctx.format_command('up --foreground')}",
+            hint=t"configure your init system to run: {ctx.format_command('up --foreground')}",
         )
     if system:
         has_work = every_s or path_checks.exists(unit.timer_file) or awaits_conversion(unit)
@@ -90,5 +90,5 @@ def _check_node_can_run_under_systemd(ctx: CLIContext, unit: SystemdUnit) -> Non
     if is_outside_systemd and Supervisor(ctx.paths).find_process() is not None:
         raise ConflictError(
             f"the node in {unit.home} is already running outside systemd",
-            hint=f"run {ctx.format_command('down')}, then try again; systemd will start the node",
+            hint=t"run {ctx.format_command('down')}, then try again; systemd will start the node",
         )

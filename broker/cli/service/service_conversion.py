@@ -24,6 +24,7 @@ from broker.common.deploy.service import (
 )
 from broker.common.host import service_files
 from broker.common.runtime.files import write_atomic_keep_group_read
+from broker.common.sentences import Sentence, Wording, with_sudo
 from broker.common.settings.sections import HookSettings
 
 
@@ -62,7 +63,7 @@ def _find_place_blocker(
     if not config.place or config.helper or is_inside:
         return None
     show = move.ctx.format_command(f"cert show {config.label}")
-    hint = f"start the node, and run with sudo the line that this prints: {show}"
+    hint = Sentence(t"start the node, and run with sudo the line that this prints: {show}")
     return ConversionBlocker(
         f"service {config.label}", f"the unit may not write to {config.place}", hint
     )
@@ -91,13 +92,15 @@ def _find_command_blocker(
     item = f"service {config.label}"
     user = config.run_as or ctx.settings.node.hook_user
     edit = ctx.format_command(f"cert edit {config.label}")
-    reload = f"run sudo {edit} --unset command --reload UNIT"
+    reload = Sentence(t"run {with_sudo(edit)} --unset command --reload UNIT")
     hook = HookSettings(config.label, config.command)
     if move.from_root and user not in {"", "nobody", ACCOUNT} and not move.unprivileged_hooks:
-        hint = f"{conversion.UNPRIVILEGED_ADVICE} {reload}"
+        hint: Wording = Sentence(t"{conversion.UNPRIVILEGED_ADVICE} {reload}")
         return ConversionBlocker(item, f"its command runs as {user}", hint)
     if problem := conversion.find_program_problem(move, hook):
-        hint = f"{reload}, or give a program that all may run: {edit} -- /usr/local/bin/PROGRAM"
+        hint = Sentence(
+            t"{reload}, or give a program that all may run: {edit} -- /usr/local/bin/PROGRAM"
+        )
         return ConversionBlocker(item, problem.reason, hint)
     return None
 

@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from broker.common.deploy import units
 from broker.common.deploy.service import ServiceDescription
+from broker.common.sentences import Command, Sentence, Wording
 from broker.wire.monitoring.problems import ProblemCode
 
 TIMEOUT_S = 10
@@ -14,7 +15,7 @@ TIMEOUT_S = 10
 class UnitWarning(NamedTuple):
     code: ProblemCode
     detail: str
-    hint: str
+    hint: Wording
 
 
 def find(config: ServiceDescription) -> Iterator[UnitWarning]:
@@ -31,6 +32,6 @@ def find(config: ServiceDescription) -> Iterator[UnitWarning]:
         if unit.load_state == "loaded" and unit.can_reload == "no" and not is_chosen:
             options = " ".join(f"--restart {shlex.quote(u)}" for u in config.destination.units)
             detail = f"{unit.id} cannot reload, so every revocation in the mesh restarts it"
-            command = f"certmesh cert edit {config.label} {options}"
-            hint = f"unless it checks client certificates, run: {command}"
+            command = Command(f"certmesh cert edit {config.label} {options}")
+            hint = Sentence(t"unless it checks client certificates, run: {command}")
             yield UnitWarning(ProblemCode.SERVICE_RESTARTS, detail, hint)

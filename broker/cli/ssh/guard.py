@@ -6,6 +6,7 @@ from typing import Any
 from broker.cli.context import CLIContext
 from broker.common.errors import ConflictError
 from broker.common.host import openssh
+from broker.common.sentences import with_sudo
 from broker.wire.monitoring.problems import ProblemCode
 
 
@@ -15,8 +16,8 @@ def require_disabled(ctx: CLIContext) -> None:
         raise ConflictError(
             "SSH is enabled, and this host would keep trusting a CA whose revocations no longer "
             "reach it; nothing was changed",
-            hint="make sure that you can log in without a certificate, then run: "
-            f"sudo {ctx.format_command('ssh disable')}",
+            hint=t"make sure that you can log in without a certificate, then run: "
+            t"{with_sudo(ctx.format_command('ssh disable'))}",
         )
 
 
@@ -36,6 +37,6 @@ def warn_if_unmaintained(ctx: CLIContext) -> None:
     if not ctx.settings.ssh.enabled and openssh.load_ssh_setup_for_node(ctx.home) is not None:
         ctx.screen.warn(
             ProblemCode.SSH_UNMAINTAINED,
-            "OpenSSH trusts the mesh's CA, but ssh.enabled is off and nothing updates its "
-            f"revocation lists; run sudo {ctx.format_command('ssh enable')}, or ssh disable",
+            t"OpenSSH trusts the mesh's CA, but ssh.enabled is off and nothing updates its "
+            t"revocation lists; run {with_sudo(ctx.format_command('ssh enable'))}, or ssh disable",
         )

@@ -44,10 +44,12 @@ from broker.common.host import openssh, openssh_config, sshd, sshd_usage
 from broker.common.host.openssh import SSHSetup
 from broker.common.runtime import restart_note
 from broker.common.runtime.files import fsync_directory
+from broker.common.sentences import with_sudo
 from broker.wire.monitoring.problems import ProblemCode
 from broker.wire.node import GetNode
 from broker.wire.people.ssh import GetSSHTrust, SSHTrustView
 from broker.wire.people.ssh_trust import SSHAnchors, SSHHostReport
+from broker.wire.released_wording import read_commands
 
 DIRECTORY_MODE = 0o755
 RELOAD_NEEDED_SINCE = (9, 8)
@@ -65,7 +67,7 @@ def as_root(ctx: CLIContext, command: str = "enable") -> Iterator[None]:
         if not is_root:
             raise ForbiddenError(
                 "only root can change the SSH configuration",
-                hint=f"sudo {ctx.format_command(f'ssh {command}')}",
+                hint=with_sudo(ctx.format_command(f"ssh {command}")),
             )
         try:
             yield
@@ -217,7 +219,10 @@ def _wait_for_certificate(ctx: CLIContext, setup: SSHSetup) -> SSHTrustView:
         if (report := _read_report(setup)) is None:
             return None
         if report.state == "failed":
-            raise ConflictError(f"cannot enable SSH: {report.fault}", hint=report.hint)
+            raise ConflictError(
+                t"cannot enable SSH: {read_commands(report.fault)}",
+                hint=read_commands(report.hint),
+            )
         view = api.call(GetSSHTrust())
         return view if any(ca.pin == view.pin for ca in view.trust.anchors.authorities) else None
 
@@ -225,7 +230,7 @@ def _wait_for_certificate(ctx: CLIContext, setup: SSHSetup) -> SSHTrustView:
     if view is None:
         raise DeadlineError(
             "timed out waiting for the node to obtain the SSH CA keys",
-            hint=f"check {ctx.format_command('status')}, then try again",
+            hint=t"check {ctx.format_command('status')}, then try again",
         )
     return view
 

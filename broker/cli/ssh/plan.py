@@ -12,7 +12,8 @@ from broker.common.certfiles.ssh import parse_public_key
 from broker.common.errors import ConflictError, NotFoundError
 from broker.common.host import openssh, sshd, sshd_usage
 from broker.common.host.openssh import SSHSetup
-from broker.wire.monitoring.problems import Problem, ProblemCode
+from broker.common.sentences import Command, Sentence, Wording
+from broker.wire.monitoring.problems import Problem, ProblemCode, build_warning
 from broker.wire.people import ssh_formats
 from broker.wire.people.ssh import SSHTrustView
 from broker.wire.people.ssh_trust import SSHAuthority
@@ -45,7 +46,7 @@ class SSHSetupPlan(msgspec.Struct, frozen=True):
     setup: SSHSetup
     sshd: server.RunningSSHServer | None
     known_hosts_files: list[str]
-    consequences: list[str]
+    consequences: list[Wording]
     unloaded: list[Path]
     warnings: list[Problem]
     client_problem: str
@@ -85,11 +86,11 @@ def make(request: SSHSetupRequest, previous: SSHSetup | None, view: SSHTrustView
         server.require_drop_in(found.daemon, setup, files[openssh.SERVER_DROP_IN] or "")
         unloaded = list_unloaded_files(found, previous)
         warnings += (
-            Problem(ProblemCode.SSH_LOGIN_BLOCKED, text)
+            build_warning(ProblemCode.SSH_LOGIN_BLOCKED, text)
             for text in server.iter_login_obstacles(found, setup)
         )
         warnings += (
-            Problem(
+            build_warning(
                 ProblemCode.SSH_OTHER_SSHD,
                 f"another sshd (PID {other.pid}) is neither reloaded nor checked",
             )
@@ -127,7 +128,7 @@ def _require_same_mesh(
     if not is_same:
         raise ConflictError(
             "this host still trusts the SSH CA of another mesh",
-            hint=f"first run: {openssh.DISABLE_HINT}",
+            hint=t"first run: {openssh.DISABLE_HINT}",
         )
 
 
@@ -171,14 +172,15 @@ def list_unloaded_files(found: server.RunningSSHServer, previous: SSHSetup | Non
     ]
 
 
-def _iter_host_consequences(setup: SSHSetup, previous: SSHSetup | None) -> Iterator[str]:
+def _iter_host_consequences(setup: SSHSetup, previous: SSHSetup | None) -> Iterator[Wording]:
     before, after = (bool(s and s.server and s.server.host_key) for s in (previous, setup))
     if after and not before and setup.server is not None:
         port = "" if setup.server.port == ssh_formats.SSH_PORT else f" --port {setup.server.port}"
-        yield (
-            "SSH clients written in Go, such as rclone, will reject this host until their "
-            f"known_hosts has the lines from `certmesh ssh export known-hosts{port}`; "
-            "--host-key none avoids that"
+        yield Sentence(
+            t"SSH clients written in Go, such as rclone, will reject this host until their "
+            t"known_hosts has the lines from "
+            t"`{Command(f'certmesh ssh export known-hosts{port}')}`; --host-key none avoids "
+            t"that"
         )
         yield (
             f"a client that knows this host by another key than {setup.server.host_key} may "

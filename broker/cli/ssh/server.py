@@ -16,6 +16,7 @@ from broker.common.errors import ConflictError, InternalError, NotFoundError
 from broker.common.host import openssh, sshd, sshd_usage
 from broker.common.host.openssh import SSHServer, SSHSetup
 from broker.common.host.openssh_config import Config
+from broker.common.sentences import Command, Sentence, Wording
 from broker.wire.people.ssh_trust import HOST_KEYS_MAX, SSHHostKeyProof
 
 NO_HOST_KEY = "none"
@@ -25,13 +26,15 @@ MOVE_USER_CA = (
     "keep the other CA's users by adding `cert-authority CA_KEY` to each account's "
     f"authorized_keys, then remove that setting ({MIGRATION}); or omit --allow"
 )
-CONFLICT_HINTS = {
+CONFLICT_HINTS: dict[str, Wording] = {
     "TrustedUserCAKeys": MOVE_USER_CA,
     "AuthorizedPrincipalsFile": MOVE_USER_CA,
     # sshd would also run this command for our certificates, so it could grant other accounts.
     "AuthorizedPrincipalsCommand": MOVE_USER_CA,
-    "RevokedKeys": "revoke each key in that list with `certmesh ssh revoke --key FILE`, then "
-    f"remove that setting ({MIGRATION}); or omit --allow",
+    "RevokedKeys": Sentence(
+        t"revoke each key in that list with `{Command('certmesh ssh revoke --key FILE')}`, then "
+        t"remove that setting ({MIGRATION}); or omit --allow"
+    ),
 }
 
 
@@ -165,8 +168,9 @@ def require_no_other_host_certificate(found: RunningSSHServer) -> None:
         raise ConflictError(
             f"sshd already serves the host certificate {other}, and clients that trust only its "
             "CA would reject this host",
-            hint="use --host-key none until those clients have the lines from `certmesh ssh export "
-            f"known-hosts`, then remove that HostCertificate and use --host-key FILE ({MIGRATION})",
+            hint=t"use --host-key none until those clients have the lines from "
+            t"`{Command('certmesh ssh export known-hosts')}`, then remove that "
+            t"HostCertificate and use --host-key FILE ({MIGRATION})",
         )
 
 

@@ -11,6 +11,7 @@ from typing import Literal, Protocol
 
 from broker.cli.terminal.output import Screen
 from broker.common.display.formatting import format_count
+from broker.common.sentences import Wording
 
 State = Literal["ok", "warn", "fail", "skip", "note"]
 
@@ -29,12 +30,12 @@ class CheckOutcome(Protocol):
         ...
 
     @property
-    def detail(self) -> str:
+    def marked_detail(self) -> Wording:
         """A description of the result."""
         ...
 
     @property
-    def hint(self) -> str:
+    def marked_hint(self) -> Wording:
         """How to fix the problem; may be empty."""
         ...
 
@@ -42,14 +43,14 @@ class CheckOutcome(Protocol):
 def print_check_result(screen: Screen, result: CheckOutcome, width: int) -> None:
     """Print one check result, with its name padded to `width` and long text wrapped."""
     margin = width + 8
-    first, *more = screen.wrap(result.detail, margin)
+    first, *more = screen.wrap(result.marked_detail, margin)
     screen.print_status_line(
         result.state, f"{'':<{6 - len(result.state)}}{result.name:<{width}}  {first}"
     )
     for line in more:
-        screen.verbatim.line(f"{'':<{margin}}{line}")
-    if result.hint and result.state != "ok":
-        screen.print_wrapped(f"{'':<{margin}}do: ", result.hint)
+        screen.line(f"{'':<{margin}}{line}")
+    if result.marked_hint and result.state != "ok":
+        screen.print_wrapped(f"{'':<{margin}}do: ", result.marked_hint)
 
 
 def count_failures_and_warnings(results: Iterable[CheckOutcome]) -> tuple[int, int]:

@@ -12,6 +12,7 @@ from types import MappingProxyType
 from broker.common.display.formatting import escape_for_terminal
 from broker.common.errors import ErrorCode, InternalError, MeshError
 from broker.common.runtime.exit_codes import Exit
+from broker.common.sentences import Draft, Sentence
 
 EXIT_STATUSES: Mapping[ErrorCode, Exit] = MappingProxyType(
     {
@@ -84,15 +85,19 @@ def get_exit_status_for_error_code(code: ErrorCode) -> Exit:
 
 
 def print_error_and_get_exit_status(
-    command: str, error: MeshError, *, as_json: bool, adapt: Callable[[str], str] = str
+    command: str,
+    error: MeshError,
+    *,
+    as_json: bool,
+    adapt: Callable[[Draft], Sentence] = Sentence,
 ) -> Exit:
     """Print `error` and return its exit status. `adapt` is as for `Screen`."""
     code = "not_ready" if isinstance(error, NotReadyError) and not as_json else error.code.value
     print_error(
         command,
         code,
-        error.detail if as_json else adapt(error.detail),
-        error.hint if as_json else adapt(error.hint),
+        error.detail if as_json else adapt(error.marked_detail).text,
+        error.hint if as_json else adapt(error.marked_hint).text,
         as_json=as_json,
         primary=error.leader,
         reason=error.reason,

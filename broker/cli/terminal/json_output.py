@@ -14,6 +14,7 @@ import msgspec
 
 from broker.common.display.formatting import format_rfc3339
 from broker.common.units import UnixSeconds
+from broker.wire import command_spans
 
 
 def to_json_value(value: msgspec.Struct) -> dict[str, Any]:
@@ -22,6 +23,8 @@ def to_json_value(value: msgspec.Struct) -> dict[str, Any]:
     result: dict[str, Any] = {}
     for field in msgspec.structs.fields(value):
         name = field.encode_name
+        if command_spans.holds_places(field.name, type(value)):
+            continue  # they serve only to format a command for a person
         content = getattr(value, field.name)
         if field.name in times and content is not None:
             result[name] = format_rfc3339(content)

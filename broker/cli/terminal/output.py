@@ -9,7 +9,7 @@ import os
 import shutil
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Literal, TextIO
 
 import click
@@ -17,6 +17,7 @@ import click
 from broker.cli.terminal import qr_code
 from broker.common.display import hints, vocabulary
 from broker.common.display.formatting import escape_for_terminal
+from broker.common.sentences import Draft, Sentence, Wording
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -68,13 +69,8 @@ class Screen:
     """The warnings that the next JSON result will list."""
     held: list[tuple[str, Mapping[str, Any]]] = field(default_factory=list)
     """The JSON results to print when the command ends."""
-    adapt: Callable[[str], str] = str
+    adapt: Callable[[Draft], Sentence] = Sentence
     """Makes the commands in a message ready to paste. JSON, tables and multi-line text skip it."""
-
-    @property
-    def verbatim(self) -> Screen:
-        """The writer for text that is not certmesh's advice, such as logs and settings."""
-        return replace(self, adapt=str)
 
     def print_json(self, command: str, payload: Mapping[str, Any]) -> None:
         """Print a command's result as one JSON object, with the warnings so far in `problems`.
@@ -86,7 +82,8 @@ class Screen:
         if added := [problem for problem in self.problems if problem["code"] not in codes]:
             payload = {**payload, "problems": [*listed, *added]}
         self.problems.clear()
-        sys.stdout.write(json.dumps({"schema": f"certmesh.{command}/1", **payload}) + "\n")
+        result = {"schema": f"certmesh.{command}/1", **payload}
+        sys.stdout.write(json.dumps(result, default=_get_plain_text) + "\n")
 
     def print_json_at_end(self, command: str, payload: Mapping[str, Any]) -> None:
         """Print the result when the command ends, so that it includes the warnings that follow."""
@@ -96,23 +93,25 @@ class Screen:
         while self.held:
             self.print_json(*self.held.pop(0))
 
-    def line(self, text: str = "") -> None:
+    def line(self, text: Draft = "") -> None:
         """Print one line to stdout, escaping control characters."""
-        sys.stdout.write(escape_for_terminal(self.adapt(text)) + "\n")
+        sys.stdout.write(escape_for_terminal(self.adapt(text).text) + "\n")
 
-    def wrap(self, text: str, margin: int) -> list[str]:
+    def wrap(self, text: Draft, margin: int) -> list[str]:
         """Adapt a message and, on a terminal, break it into lines that fit beside `margin`."""
-        text = self.adapt(text)
+        adapted = self.adapt(text)
         width = shutil.get_terminal_size().columns - margin if sys.stdout.isatty() else 0
-        return [text] if width < COLUMNS_MIN else hints.wrap(escape_for_terminal(text), width)
+        if width < COLUMNS_MIN:
+            return [adapted.text]
+        return hints.wrap(adapted.map_parts(escape_for_terminal), width)
 
-    def print_wrapped(self, label: str, text: str) -> None:
+    def print_wrapped(self, label: str, text: Draft) -> None:
         """Print a message after `label`, and indent its further lines to match."""
         first, *more = self.wrap(text, len(label))
         word = label.rstrip()
         self.print_status_line(word, label[len(word) :] + first)
         for line in more:
-            self.verbatim.line(" " * len(label) + line)
+            self.line(" " * len(label) + line)
 
     def print_status_line(self, status: str, rest: str) -> None:
         """Print a line that starts with a status word, colored if color is enabled."""
@@ -128,41 +127,41 @@ class Screen:
         """Print `text` as a QR code on `out`."""
         out.write(f"\n{qr_code.render(text, color=self._should_use_color(out))}\n")
 
-    def print_note(self, text: str) -> None:
+    def print_note(self, text: Draft) -> None:
         """Print a progress message to stderr unless `--quiet` is set."""
         if not self.quiet:
-            sys.stderr.write(escape_for_terminal(self.adapt(text)) + "\n")
+            sys.stderr.write(escape_for_terminal(self.adapt(text).text) + "\n")
             sys.stderr.flush()
 
-    def warn(self, code: str, text: str, subject: str = "") -> None:
+    def warn(self, code: str, text: Draft, subject: str = "") -> None:
         """Print a warning to stderr, even with `--quiet`. `code` is a `ProblemCode`."""
-        self.problems.append({"code": code, "text": text, "subject": subject})
-        sys.stderr.write(f"warning: {escape_for_terminal(self.adapt(text))}\n")
+        self.problems.append({"code": code, "text": Sentence(text).text, "subject": subject})
+        sys.stderr.write(f"warning: {escape_for_terminal(self.adapt(text).text)}\n")
 
-    def report(self, code: str, text: str, subject: str = "") -> None:
+    def report(self, code: str, text: Draft, subject: str = "") -> None:
         """Warn about something in the result. With `--json`, only the result has the warning."""
         if self.json:
-            self.problems.append({"code": code, "text": text, "subject": subject})
+            self.problems.append({"code": code, "text": Sentence(text).text, "subject": subject})
         else:
             self.warn(code, text, subject)
 
     def has_problem(self, code: str) -> bool:
         return any(problem["code"] == code for problem in self.problems)
 
-    def report_once(self, code: str, text: str) -> None:
+    def report_once(self, code: str, text: Draft) -> None:
         if not self.has_problem(code):
             self.report(code, text)
 
     def report_all(self, problems: Iterable[Problem]) -> None:
         for problem in problems:
-            self.report(problem.code, problem.text, problem.subject)
+            self.report(problem.code, problem.marked_text, problem.subject)
 
-    def print_label_value_pairs(self, rows: Iterable[tuple[str, str]]) -> None:
+    def print_label_value_pairs(self, rows: Iterable[tuple[str, Wording]]) -> None:
         """Print labels and values in two aligned columns."""
         entries = list(rows)
         width = max((len(label) for label, _ in entries), default=0)
         for label, value in entries:
-            self.line(f"{label:<{width}}  {value}".rstrip())
+            self.line(t"{label:<{width}}  {value}" if value else label)
 
     def print_table(self, headings: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
         """Print a table. Cells are treated as plain text, never as markup."""
@@ -239,6 +238,12 @@ class Screen:
             highlight=False,
             emoji=False,
         )
+
+
+def _get_plain_text(value: object) -> str:
+    if not isinstance(value, Sentence):
+        raise TypeError(f"{type(value).__name__} has no JSON form")
+    return value.text
 
 
 def _apply_style(text: str, style: str) -> str:

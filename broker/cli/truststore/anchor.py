@@ -9,6 +9,7 @@ import msgspec
 
 from broker.cli.context import CLIContext
 from broker.common.errors import MalformedMessageError, NoMeshError, PinMismatchError
+from broker.common.sentences import Command
 from broker.wire.json_files import decode_json
 from broker.wire.node import Membership
 
@@ -39,7 +40,7 @@ def load_node_trust_anchors(ctx: CLIContext) -> tuple[TrustAnchor, ...]:
     except FileNotFoundError:
         raise NoMeshError(
             f"the node in {ctx.home} is not part of a mesh, so it has no root certificate",
-            hint=f"{ctx.format_command('init NAME')} or {ctx.format_command('join INVITE')}",
+            hint=t"{ctx.format_command('init NAME')} or {ctx.format_command('join INVITE')}",
         ) from None
     except (OSError, MalformedMessageError) as error:
         raise NoMeshError(f"cannot read {path}: {error}", hint="join the mesh again") from None
@@ -56,7 +57,8 @@ def get_trust_anchors(membership: Membership) -> tuple[TrustAnchor, ...]:
     if len(pins) != 1 or not hmac.compare_digest(next(iter(pins)), membership.pin):
         raise PinMismatchError(
             "the root certificate in membership.json does not match the pin; nothing was installed",
-            hint="compare the pin (on the primary: certmesh ca show), then join again",
+            hint=t"compare the pin ({Command('certmesh ca show', on='the primary')}), then join "
+            t"again",
         )
     pinned = TrustAnchor(membership.mesh_name, membership.pin, normalize_pem(membership.root_pem))
     others = (

@@ -5,6 +5,7 @@ from typing import Literal, Protocol
 import msgspec
 
 from broker.cli.truststore.anchor import TrustAnchor
+from broker.common.sentences import Wording
 
 State = Literal["installed", "missing", "stale", "foreign", "unavailable", "none"]
 """`stale`: the root's file and the generated bundle disagree.
@@ -24,7 +25,7 @@ class RootTrustState(msgspec.Struct, frozen=True):
     place: str
     state: State
     detail: str = ""
-    hint: str = ""
+    hint: Wording = ""
 
 
 class TrustStore(Protocol):

@@ -13,6 +13,7 @@ from urllib.parse import SplitResult, urlsplit
 import click
 from cryptography import x509
 
+from broker.cli.terminal.usage_error import UsageError
 from broker.cli.truststore.anchor import TrustAnchor
 from broker.common.certfiles.contents import is_ca_certificate
 from broker.common.certfiles.describe import get_common_name
@@ -21,6 +22,7 @@ from broker.common.clock import boottime_ms
 from broker.common.display.formatting import group_digits
 from broker.common.errors import FileRejectedError, PinMismatchError, UnavailableError
 from broker.common.host.trust_page import DEFAULT_TRUST_PAGE_PORT
+from broker.common.sentences import Command
 from broker.common.text import remove_whitespace
 from broker.wire.routes import public_paths
 
@@ -54,11 +56,12 @@ def download_trust_anchor(url: str, pin: str, timeout_ms: int) -> TrustAnchor:
         # Do not print the fingerprint that was found: pasting it would defeat the check.
         raise PinMismatchError(
             f"no certificate at {url} has the fingerprint {group_digits(pin)}; nothing was changed",
-            hint="check the URL and the fingerprint; to see both, on a host of the mesh: "
-            "certmesh trust page",
+            hint=t"check the URL and the fingerprint; to see both, "
+            t"{Command('certmesh trust page', on='a host of the mesh')}",
         )
     raise UnavailableError(
-        f"{url} offers no root certificate", hint="use the URL that `certmesh trust page` prints"
+        f"{url} offers no root certificate",
+        hint=t"use the URL that `{Command('certmesh trust page')}` prints",
     )
 
 
@@ -67,9 +70,9 @@ def parse_pin(text: str) -> str:
     digits = remove_whitespace(text).lower().rpartition("=")[2].replace(":", "")
     pin = digits.removeprefix("sha256").removeprefix("sha-256")
     if not re.fullmatch(r"[0-9a-f]{64}", pin):
-        raise click.UsageError(
-            "--pin must be the root's SHA-256 fingerprint (64 hex digits); to see it, on a host "
-            "of the mesh: certmesh trust page"
+        raise UsageError(
+            t"--pin must be the root's SHA-256 fingerprint (64 hex digits); to see it, "
+            t"{Command('certmesh trust page', on='a host of the mesh')}"
         )
     return pin
 
@@ -96,7 +99,8 @@ def _download_certificates(address: SplitResult, path: str, deadline_ms: int) ->
         reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
         raise UnavailableError(
             f"cannot download from {address.geturl()}: {reason}",
-            hint="check the URL; to start the page, on that host: certmesh trust page --enable",
+            hint=t"check the URL; to start the page, "
+            t"{Command('certmesh trust page --enable', on='that host')}",
         ) from None
 
 
@@ -134,7 +138,8 @@ def _make_trust_anchor(der: bytes, pin: str) -> TrustAnchor:
     if not is_ca_certificate(der) or certificate.issuer != certificate.subject:
         raise FileRejectedError(
             "the certificate with that fingerprint is not a root certificate",
-            hint="to see the right fingerprint, on a host of the mesh: certmesh trust page",
+            hint=t"to see the right fingerprint, "
+            t"{Command('certmesh trust page', on='a host of the mesh')}",
         )
     return TrustAnchor(_read_mesh_name(certificate), pin, ssl.DER_cert_to_PEM_cert(der))
 

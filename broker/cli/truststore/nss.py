@@ -31,6 +31,7 @@ from broker.cli.user_files import OSUser
 from broker.common import path_checks
 from broker.common.errors import ConflictError, InternalError
 from broker.common.host import distro
+from broker.common.sentences import Command, Sentence
 
 TOOL = "certutil"
 REGULAR_UID_MIN = 1000
@@ -123,7 +124,9 @@ def _explain_missing_database(dirs: UserHomeAndXDGPaths) -> RootTrustState:
     if not browser:
         return RootTrustState("nss", str(dirs.home), "none", "no NSS database was found")
     if dirs.root is None and dirs.sudo_user is None and os.geteuid() < REGULAR_UID_MIN:
-        hint = "from the account that uses the browser, run: sudo certmesh trust install"
+        hint = Sentence(
+            t"from the account that uses the browser, run: {Command('sudo certmesh trust install')}"
+        )
         return RootTrustState(
             "nss", str(dirs.home), "none", "no browser profile was found for this user", hint
         )
@@ -155,7 +158,7 @@ class NSSStore(msgspec.Struct, frozen=True):
     def get_anchor_install_status(self, anchor: TrustAnchor) -> RootTrustState:
         """Return the root's state in this database."""
         state = self._get_root_install_state(anchor)
-        hint = "certmesh trust install --store nss" if state == "missing" else ""
+        hint = Command("certmesh trust install --store nss") if state == "missing" else ""
         return RootTrustState("nss", str(self.directory), state, _STATE_DETAILS[state], hint)
 
     def list_anchors(self) -> list[TrustAnchor]:

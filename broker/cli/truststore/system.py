@@ -30,12 +30,13 @@ from broker.common import path_checks
 from broker.common.errors import ConflictError, ForbiddenError, StorageError
 from broker.common.host import distro
 from broker.common.runtime.files import write_atomic
+from broker.common.sentences import Command, Wording
 
 FILE_MODE = 0o644
-_STATE_MESSAGES: dict[State, tuple[str, str]] = {
+_STATE_MESSAGES: dict[State, tuple[str, Wording]] = {
     "installed": ("installed and included in the bundle", ""),
-    "missing": ("not installed", "certmesh trust install"),
-    "stale": ("the file exists but is missing from the bundle", "certmesh trust install"),
+    "missing": ("not installed", Command("certmesh trust install")),
+    "stale": ("the file exists but is missing from the bundle", Command("certmesh trust install")),
     "foreign": (
         "a different certificate has this name",
         "inspect the file and remove it if it is obsolete",

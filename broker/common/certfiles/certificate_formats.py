@@ -19,6 +19,7 @@ from broker.common.certfiles.key_types import PrivateKey as PrivateKey  # noqa: 
 from broker.common.certfiles.key_types import generate_key as generate_key  # noqa: PLC0414 (re-exported)
 from broker.common.certfiles.output_file import OutputFile, OutputFormat
 from broker.common.certfiles.pem import split_concatenated_der
+from broker.common.sentences import Command, Sentence, Wording
 from broker.wire.certificates.guests import KeyType as KeyType  # noqa: PLC0414 (re-exported)
 from broker.wire.hosts.enrollment import IssuedCertificateChain
 
@@ -76,13 +77,16 @@ def build_output_files(
     return (OutputFile(".pem", b"".join((key_pem, *pem_blocks)), is_secret=True),)
 
 
-def explain_short_lifetime(issued: IssuedCertificateChain) -> str:
+def explain_short_lifetime(issued: IssuedCertificateChain) -> Wording:
     """Explain why a certificate expires earlier than requested, with a command to run."""
     issuing = x509.load_der_x509_certificate(issued.issuing)
     if int(issuing.not_valid_after_utc.timestamp()) <= issued.not_after:
-        return "the intermediate CA certificate expires then: certmesh ca renew"
-    return (
-        "the external root's cross-signature expires then: certmesh ca show (docs/reference/ca.md)"
+        return Sentence(
+            t"the intermediate CA certificate expires then: {Command('certmesh ca renew')}"
+        )
+    return Sentence(
+        t"the external root's cross-signature expires then: {Command('certmesh ca show')} "
+        t"(docs/reference/ca.md)"
     )
 
 

@@ -1,20 +1,28 @@
 """Present the broker's list of problems, and complete that of a broker of an older release."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from broker.common.display import hints, standby_text
+from broker.common import sentences
+from broker.common.display import standby_text
 from broker.common.duration import format_duration
+from broker.common.sentences import Command, FormatCommand, Wording, on_host
 from broker.wire import released_wording
 from broker.wire.certificates.deployments import Deployment
 from broker.wire.cluster.failover import StandbyListEntry, get_state_code
-from broker.wire.monitoring.problems import Action, HealthProblem, ProblemCode, build_problem
+from broker.wire.command_spans import pack
+from broker.wire.monitoring.problems import (
+    Action,
+    HealthProblem,
+    ProblemCode,
+    build_action,
+    build_problem,
+)
 from broker.wire.monitoring.sharing import FailoverGap
 from broker.wire.node import StatusView
 
-FormatCommand = Callable[[str], str]
 _LOCAL_COMMANDS: dict[str, str] = {
     ProblemCode.APPROVAL_PENDING: "approval list",
     ProblemCode.CA_LOCKED: "ca unlock",
@@ -25,7 +33,7 @@ _LOCAL_COMMANDS: dict[str, str] = {
 
 
 def collect_health_problems(
-    view: StatusView, tick_ms: int, format_command: FormatCommand = "certmesh {}".format
+    view: StatusView, tick_ms: int, format_command: FormatCommand = sentences.format_command
 ) -> tuple[HealthProblem, ...]:
     """Return everything that needs attention. The node is healthy if this is empty.
 
@@ -38,38 +46,40 @@ def collect_health_problems(
     return tuple(_adapt_command(problem, format_command) for problem in problems)
 
 
-def summarize(problem: HealthProblem) -> str:
+def summarize(problem: HealthProblem) -> Wording:
     """Say what is wrong. The problem of an older node has only a text, which is shown whole."""
-    return problem.summary or problem.text
+    return problem.marked_summary or problem.marked_text
 
 
-def explain(problem: HealthProblem) -> str:
+def explain(problem: HealthProblem) -> Wording:
     """Say what is wrong, with the underlying error."""
-    return ": ".join(filter(None, (summarize(problem), problem.detail)))
+    return sentences.join(": ", filter(None, (summarize(problem), problem.marked_detail)))
 
 
-def format_remedy(problem: HealthProblem) -> str:
+def format_remedy(problem: HealthProblem) -> Wording:
     """Say what to do and where, or return "" if the text of an older node says so already."""
     action = problem.action
-    origin = f"on {problem.node}: " if problem.node else ""
     if action is None:
         remedy = released_wording.strip_host(problem.remedy, problem.node)
-        return "" if released_wording.includes(problem.text, remedy) else problem.remedy
+        return "" if released_wording.includes(problem.text, remedy) else problem.marked_remedy
     if action.host == problem.node:
-        return origin + replace(action, host="").text
-    return action.text
+        text = replace(action, host="").marked_text
+        return on_host(problem.node, text) if problem.node else text
+    return action.marked_text
 
 
 def describe_deployment(code: str, entry: Deployment) -> HealthProblem:
     return HealthProblem(
         code,
-        entry.warning,
-        entry.host,
-        remedy=entry.hint,
-        summary=entry.summary or entry.problem,
-        detail=entry.detail if entry.summary else "",
+        subject=entry.host,
         action=entry.action,
         deployment=entry.key,
+        **pack(
+            text=entry.warning,
+            remedy=entry.marked_hint,
+            summary=entry.summary or entry.marked_problem,
+            detail=entry.marked_detail if entry.summary else "",
+        ),
     )
 
 
@@ -77,7 +87,7 @@ def is_about(problem: HealthProblem, entry: Deployment) -> bool:
     """Return whether a problem in this node's own list describes the deployment."""
     if problem.deployment:
         return problem.deployment == entry.key and not problem.node
-    return released_wording.is_warning_of(problem.text, entry.warning)
+    return released_wording.is_warning_of(problem.text, str(entry.warning))
 
 
 def is_listed_as_request(view: StatusView, entry: Deployment) -> bool:
@@ -108,7 +118,7 @@ def list_role_problems(
         problems.append(_describe_restriction(powers))
     for holder in standby_text.list_unready_standbys(holders):
         text = f"standby {holder.host} is {standby_text.format_standby_state(holder)}"
-        action = Action(advice=holder.hint)
+        action = build_action(advice=holder.marked_hint)
         problems.append(build_problem(ProblemCode.STANDBY_NOT_READY, text, action, holder.host))
     problems += (_describe_gap(holder, gap) for holder in holders for gap in holder.gaps)
     if approvals:
@@ -121,18 +131,22 @@ def list_role_problems(
 
 def _describe_gap(holder: StandbyListEntry, gap: FailoverGap) -> HealthProblem:
     text = standby_text.format_gap(holder, gap)
-    action = Action(advice=gap.hint)
+    action = build_action(advice=gap.marked_hint)
     problem = build_problem(ProblemCode.STANDBY_INCOMPLETE, text, action, holder.host)
     return replace(problem, cause=gap.cause)
 
 
 def _describe_restriction(powers: str) -> HealthProblem:
-    confirm = Action("certmesh standby promote", advice="to confirm it as primary")
+    confirm = build_action("certmesh standby promote", advice="to confirm it as primary")
     return HealthProblem(
         ProblemCode.PRIMARY_RESTRICTED,
-        standby_text.explain_why_primary_refuses_requests(powers, confirm.command),
-        summary=standby_text.explain_why_primary_refuses_requests(powers, ""),
         action=confirm if get_state_code(powers) == "caretaker" else None,
+        **pack(
+            text=standby_text.explain_why_primary_refuses_requests(
+                powers, Command(confirm.command)
+            ),
+            summary=standby_text.explain_why_primary_refuses_requests(powers, ""),
+        ),
     )
 
 
@@ -140,13 +154,17 @@ def _adapt_command(problem: HealthProblem, format_command: FormatCommand) -> Hea
     arguments = _LOCAL_COMMANDS.get(problem.code)
     if arguments is None or problem.node:
         return problem
-    adapted = format_command(arguments)
-    text = hints.replace_command(problem.text, arguments, adapted)
-    remedy = hints.replace_command(problem.remedy, arguments, adapted)
+    plain = sentences.format_command(arguments).text
+
+    def adapt(line: str) -> str:
+        return line.replace(plain, format_command(arguments).text, 1)
+
+    text = problem.marked_text.map_commands(adapt)
+    remedy = problem.marked_remedy.map_commands(adapt)
     action = problem.action
     if action is not None:
-        action = replace(action, command=hints.replace_command(action.command, arguments, adapted))
-    return replace(problem, text=text, remedy=remedy, action=action)
+        action = replace(action, command=adapt(action.command))
+    return replace(problem, action=action, **pack(text=text, remedy=remedy))
 
 
 def _complete_older_list(view: StatusView, tick_ms: int) -> tuple[HealthProblem, ...]:

@@ -4,6 +4,7 @@ import shlex
 from collections.abc import Iterable, Sequence
 
 from broker.common.display.acme_address import get_ca_address
+from broker.common.sentences import Command, Sentence
 from broker.wire.certificates.acme import ACMEEndpointsView
 from broker.wire.people.login import Person, RoleAccess
 
@@ -11,8 +12,10 @@ HOSTS_SHOWN = 6
 PORT_IS_OFF = (
     "nobody can sign in through this host, because sign-in uses the ACME port, which is off"
 )
-PORT_ADVICE = "run certmesh acme enable, or certmesh login disable"
-PORT_CLOSED = f"{PORT_IS_OFF}; {PORT_ADVICE}"
+PORT_ADVICE = Sentence(
+    t"run {Command('certmesh acme enable')}, or {Command('certmesh login disable')}"
+)
+PORT_CLOSED = Sentence(t"{PORT_IS_OFF}; {PORT_ADVICE}")
 
 
 def get_ca_url(endpoints: ACMEEndpointsView) -> str:

@@ -5,7 +5,9 @@ from typing import Literal
 
 import msgspec
 
+from broker.common import sentences
 from broker.common.display.vocabulary import Tone
+from broker.common.sentences import Wording
 from broker.wire.certificates.deployments import Deployment
 from broker.wire.certificates.local_names import SUFFIX, is_announceable
 from broker.wire.hostname import is_ip_address
@@ -27,15 +29,17 @@ class NameResolution(msgspec.Struct, frozen=True):
     state: State
     detail: str
     address: str = ""
-    hint: str = ""
+    hint: Wording = ""
 
     @property
     def label(self) -> tuple[str, Tone]:
         return _LABELS[self.state]
 
     @property
-    def text(self) -> str:
-        return "; ".join(filter(None, (f"{self.name} {self.label[0]}: {self.detail}", self.hint)))
+    def text(self) -> Wording:
+        return sentences.join(
+            "; ", filter(None, (f"{self.name} {self.label[0]}: {self.detail}", self.hint))
+        )
 
 
 def list_reported(entry: Deployment, names: Iterable[str] = ()) -> list[NameResolution]:

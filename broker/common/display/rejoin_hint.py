@@ -1,7 +1,7 @@
 """Build the commands with which a revoked node can rejoin without displacing another host."""
 
-from collections.abc import Callable
-
+from broker.common import sentences
+from broker.common.sentences import Command, FormatCommand, Sentence, Wording, on_host
 from broker.wire import released_wording
 from broker.wire.reasons import Reason
 
@@ -23,8 +23,8 @@ def format_rejoin_hint(
     member_id: str,
     detail: str,
     reason: str,
-    command: Callable[[str], str] = "certmesh {}".format,
-) -> str:
+    command: FormatCommand = sentences.format_command,
+) -> Wording:
     """Return the commands that re-enroll a revoked host.
 
     Args:
@@ -39,9 +39,9 @@ def format_rejoin_hint(
     if reason == Reason.MEMBER_NAME_TAKEN:
         # A --rejoin invite would revoke the host that now has the name.
         name = f"{host}-{member_id[:4]}"
-        invite = f"certmesh invite create {name}"
+        invite = Command(f"certmesh invite create {name}")
         join = f"join --again --node-name {name} INVITE"
     else:
-        invite = f"certmesh invite create {host} --rejoin"
+        invite = Command(f"certmesh invite create {host} --rejoin")
         join = "join --again INVITE"
-    return f"on the primary: {invite}; then on this host: {command(join)}"
+    return Sentence(t"{on_host('the primary', invite)}; then {on_host('this host', command(join))}")

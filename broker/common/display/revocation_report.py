@@ -1,23 +1,22 @@
 """The verdict after a revocation, and the warnings that the CLI and the dashboard share."""
 
 import shlex
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 
 from msgspec.structs import replace
 
+from broker.common import sentences
 from broker.common.display import theft_text
 from broker.common.display.formatting import short_id
 from broker.common.display.reporters import describe_known_secrets
+from broker.common.sentences import FormatCommand, Sentence, Wording
 from broker.wire.hosts.renewal import CRL_REISSUE_BITS
 from broker.wire.hosts.roster import RevocationAnswer
-from broker.wire.monitoring.problems import Problem, ProblemCode
+from broker.wire.monitoring.problems import Problem, ProblemCode, build_warning
 from broker.wire.people.end_access import EndAccessAnswer
 from broker.wire.people.ssh import SSHRevocationAnswer
 from broker.wire.revocation import enforcement as wire
 from broker.wire.revocation.checks import CheckingNodesView
-
-CommandFormat = Callable[[str], str]
-_PLAIN: CommandFormat = "certmesh {}".format
 
 
 def build(
@@ -84,76 +83,86 @@ def format_access(access: wire.Access, person: str = "") -> str:
     return f"{access.what} {access.name}{owner}"
 
 
-def describe_clone(host: str, command: CommandFormat = _PLAIN) -> Problem:
-    text = (
-        f"two machines run as {host}; the other one, and any host that follows it, may still "
-        f"accept what was revoked: {command('status')}"
+def describe_clone(host: str, command: FormatCommand = sentences.format_command) -> Problem:
+    text = Sentence(
+        t"two machines run as {host}; the other one, and any host that follows it, may still "
+        t"accept what was revoked: {command('status')}"
     )
-    return Problem(ProblemCode.STANDBY_CLONED, text, host)
+    return build_warning(ProblemCode.STANDBY_CLONED, text, host)
 
 
-def describe_unmatched_block(label: str, command: CommandFormat = _PLAIN) -> Problem:
-    text = (
-        f"no known account has used {label}, so the person may still have access under "
-        f"another name; look for it: {command('login list')}"
+def describe_unmatched_block(
+    label: str, command: FormatCommand = sentences.format_command
+) -> Problem:
+    text = Sentence(
+        t"no known account has used {label}, so the person may still have access under another "
+        t"name; look for it: {command('login list')}"
     )
-    return Problem(ProblemCode.LOGIN_BLOCK_UNMATCHED, text, label)
+    return build_warning(ProblemCode.LOGIN_BLOCK_UNMATCHED, text, label)
 
 
 def describe_ssh_omission(answer: SSHRevocationAnswer, label: str) -> Problem | None:
     if not answer.covers_keys:
         keys = ", ".join(answer.fingerprints)
-        text = f"the revocation list lacks {keys}: {answer.obstacle or 'it is full'}"
-        return Problem(ProblemCode.SSH_KEYS_NOT_REVOKED, text, label)
+        text = Sentence(
+            t"the revocation list lacks {keys}: {answer.marked_obstacle or 'it is full'}"
+        )
+        return build_warning(ProblemCode.SSH_KEYS_NOT_REVOKED, text, label)
     if label and not answer.covers_label:
-        why = answer.obstacle or "the list of labels is full"
-        text = f"only the keys that the CA has a record of are revoked: {why}"
-        return Problem(ProblemCode.SSH_LABEL_NOT_REVOKED, text, label)
+        why = answer.marked_obstacle or "the list of labels is full"
+        text = Sentence(t"only the keys that the CA has a record of are revoked: {why}")
+        return build_warning(ProblemCode.SSH_LABEL_NOT_REVOKED, text, label)
     return None
 
 
-def describe_open_invite(answer: RevocationAnswer, command: CommandFormat = _PLAIN) -> Problem:
+def describe_open_invite(
+    answer: RevocationAnswer, command: FormatCommand = sentences.format_command
+) -> Problem:
     text = (
         f"the reusable invite that enrolled {answer.host} is still valid, and may be on its disk; "
         "if the disk is not in safe hands: "
         + command(f"invite revoke {short_id(answer.open_invite_id)}")
     )
-    return Problem(ProblemCode.INVITE_STILL_VALID, text, answer.host)
+    return build_warning(ProblemCode.INVITE_STILL_VALID, text, answer.host)
 
 
 def describe_host_remnant(answer: RevocationAnswer) -> Problem | None:
     """Return the worst of what a revoked host may still have on its disk."""
     if answer.ca_key != "none":
         text = theft_text.describe_custody(answer.host, answer.ca_key)
-        return Problem(ProblemCode.CA_KEY_EXPOSED, text, answer.host)
+        return build_warning(ProblemCode.CA_KEY_EXPOSED, text, answer.host)
     if answer.open_invite_id:
         return describe_open_invite(answer)
     if text := describe_known_secrets(answer.host, answer.alert_secrets):
-        return Problem(ProblemCode.NOTIFY_SECRET_KNOWN, text, answer.host)
+        return build_warning(ProblemCode.NOTIFY_SECRET_KNOWN, text, answer.host)
     return None
 
 
-def iter_plan_warnings(plan: EndAccessAnswer, command: CommandFormat = _PLAIN) -> Iterator[Problem]:
+def iter_plan_warnings(
+    plan: EndAccessAnswer, command: FormatCommand = sentences.format_command
+) -> Iterator[Problem]:
     """Yield the reasons why the person may have access that the plan does not list."""
     person = plan.person
     gap = plan.gap
     for name in plan.unmatched:
-        text = f"found no access to end for {name}"
+        text: Wording = f"found no access to end for {name}"
         if any(one.name == name for one in plan.unrecorded):
             text += "; this revokes the name, in case the CA has lost a record"
-        yield Problem(ProblemCode.ACCESS_NOT_FOUND, text, name)
+        yield build_warning(ProblemCode.ACCESS_NOT_FOUND, text, name)
     if plan.may_sign_in:
         address = shlex.quote(person) if "@" in person else "ADDRESS"
         also = ", or use a sign-in that the CA has lost" if gap.is_open else ""
         text = f"{person} may still sign in{also}; to refuse that: "
         text += command(f"login block {address} --force")
         if plan.blocked:
-            text = f"unless {person} is {' or '.join(plan.blocked)}, who is blocked, {text}"
-        yield Problem(ProblemCode.ACCESS_REMAINS, text, person)
+            text = Sentence(
+                t"unless {person} is {' or '.join(plan.blocked)}, who is blocked, {text}"
+            )
+        yield build_warning(ProblemCode.ACCESS_REMAINS, text, person)
     if gap.is_permanent:
         when = "after its backup" if gap.restored_at else "just before its primary was lost"
-        text = (
-            f"the CA cannot list devices that were added {when}; if {person} has one under "
-            f"another name: {command('device revoke DEVICE --force')}"
+        text = Sentence(
+            t"the CA cannot list devices that were added {when}; if {person} has one under "
+            t"another name: {command('device revoke DEVICE --force')}"
         )
-        yield Problem(ProblemCode.ACCESS_REMAINS, text, person)
+        yield build_warning(ProblemCode.ACCESS_REMAINS, text, person)

@@ -4,6 +4,7 @@ from collections.abc import Iterable
 
 from broker.common.display import vocabulary
 from broker.common.errors import ConflictError
+from broker.common.sentences import Sentence, Wording
 from broker.wire.certificates.deployments import Deployment
 
 _RANKS = {"bad": 0, "warn": 1, "plain": 2, "good": 3}
@@ -25,9 +26,9 @@ def build_revocation_error(subject: str) -> ConflictError:
     )
 
 
-def describe_revocation(subject: str) -> str:
+def describe_revocation(subject: str) -> Wording:
     error = build_revocation_error(subject)
-    return f"{error.detail}; {error.hint}"
+    return Sentence(t"{error.detail}; {error.marked_hint}")
 
 
 def list_rows(deployments: Iterable[Deployment]) -> list[Deployment]:

@@ -4,6 +4,7 @@ from collections.abc import Iterable
 
 from broker.common.display import vocabulary
 from broker.common.duration import format_age
+from broker.common.sentences import Sentence, Wording
 from broker.common.units import UnixSeconds
 from broker.wire.cluster.failover import (
     StandbyListEntry,
@@ -97,7 +98,7 @@ def format_standby_state(holder: StandbyListEntry) -> str:
     return f"{get_state_word(holder)}: {reason}" if reason else get_state_word(holder)
 
 
-def explain_why_primary_refuses_requests(powers: str, confirm_command: str) -> str:
+def explain_why_primary_refuses_requests(powers: str, confirm_command: Wording) -> Wording:
     """Describe why the primary refuses some or all requests; empty if it refuses none.
 
     `powers` is the result of `Election.restriction`. In caretaker mode, the text suggests
@@ -109,13 +110,13 @@ def explain_why_primary_refuses_requests(powers: str, confirm_command: str) -> s
         return f"{powers}; it serves no requests for now"
     message = f"{powers}; enrollment, policy changes and role changes are refused"
     return (
-        (f"{message}; to confirm it as primary, run {confirm_command}")
+        Sentence(t"{message}; to confirm it as primary, run {confirm_command}")
         if confirm_command and get_state_code(powers) == "caretaker"
         else message
     )
 
 
-def describe_primary_restrictions(view: StandbyListView, confirm_command: str) -> str:
+def describe_primary_restrictions(view: StandbyListView, confirm_command: Wording) -> Wording:
     """Describe why the node in `view` refuses some requests as primary; empty otherwise."""
     return (
         explain_why_primary_refuses_requests(view.powers, confirm_command)

@@ -8,7 +8,7 @@ from broker.common.display.health import list_reported_problems
 from broker.common.display.vocabulary import Tone
 from broker.common.text import abbreviate_list
 from broker.wire.cluster.failover import StandbyListEntry
-from broker.wire.monitoring.problems import Action, ProblemCode
+from broker.wire.monitoring.problems import Action, ProblemCode, build_action
 from broker.wire.node import StatusView, TakeoverOutlook
 
 _PRIMARY_DOWN = frozenset({ProblemCode.PRIMARY_SILENT, ProblemCode.PRIMARY_UNREACHABLE})
@@ -93,7 +93,9 @@ def _describe_succession(
             f"{would_stop}: {states}.", "warn", Action("certmesh standby list")
         )
     if loss := explain_database_loss(view):
-        return CASurvivalSummary(f"{would_stop}: {loss}.", "warn", Action(advice=DATABASE_HINT))
+        return CASurvivalSummary(
+            f"{would_stop}: {loss}.", "warn", build_action(advice=DATABASE_HINT)
+        )
     return _describe_takeover(primary, successor, view.takeover)
 
 

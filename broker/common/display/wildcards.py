@@ -4,7 +4,7 @@ from collections.abc import Iterable
 
 from broker.wire.certificates.acme import GuestEABCredentials
 from broker.wire.certificates.guests import GuestView, is_name_within_domains
-from broker.wire.monitoring.problems import Problem, ProblemCode
+from broker.wire.monitoring.problems import Problem, ProblemCode, build_warning
 
 REJECTED = "*.home.arpa"
 """Chromium treats `home.arpa` as a public suffix. The CA itself refuses `*.lan` and the like."""
@@ -16,7 +16,7 @@ def list_problems(names: Iterable[str]) -> tuple[Problem, ...]:
     if REJECTED not in names:
         return ()
     text = f"{REJECTION}; {REMEDY}"
-    return (Problem(ProblemCode.NAME_WILDCARD_REJECTED, text, REJECTED),)
+    return (build_warning(ProblemCode.NAME_WILDCARD_REJECTED, text, REJECTED),)
 
 
 def check_credentials(credentials: GuestEABCredentials) -> tuple[Problem, ...]:
@@ -41,4 +41,4 @@ def _check_domains(domains: tuple[str, ...]) -> tuple[Problem, ...]:
     if not is_name_within_domains(REJECTED.removeprefix("*."), domains):
         return ()
     text = f"the client may order {REJECTED}, which Chromium-based browsers reject; {REMEDY}"
-    return (Problem(ProblemCode.NAME_WILDCARD_REJECTED, text, REJECTED),)
+    return (build_warning(ProblemCode.NAME_WILDCARD_REJECTED, text, REJECTED),)

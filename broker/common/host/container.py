@@ -5,15 +5,16 @@ import re
 from pathlib import Path
 
 from broker.common import path_checks
+from broker.common.sentences import Command, Sentence
 
 MARKER_FILES = (Path("/.dockerenv"), Path("/run/.containerenv"))
 INTERFACES = Path("/sys/class/net")
 BRIDGE_NETWORK_WARNING = (
     "this container seems to be on a bridge network, where other machines cannot reach its address"
 )
-BRIDGE_NETWORK_HINT = (
-    "use host networking, or publish ports 7642 and 7643 and run: certmesh config set "
-    "node.addresses '[\"HOST-ADDRESS\"]'"
+BRIDGE_NETWORK_HINT = Sentence(
+    t"use host networking, or publish ports 7642 and 7643 and run: "
+    t"{Command('certmesh config set node.addresses \'["HOST-ADDRESS"]\'')}"
 )
 
 

@@ -21,6 +21,7 @@ from broker.common.errors import (
 )
 from broker.common.host import tools
 from broker.common.runtime.files import write_atomic
+from broker.common.sentences import Command, Sentence
 from broker.wire.base import Body
 from broker.wire.json_files import decode_json
 from broker.wire.people.ssh_formats import encode_krl
@@ -45,10 +46,10 @@ LOCK_FILE = LIVE_DIR / ".lock"
 PUBLIC_FILE_MODE = 0o644
 FILE_BYTES_MAX = 1 << 20
 TOOL_TIMEOUT_S = 15
-ENABLE_HINT = "sudo certmesh ssh enable"
-SETUP_HINT = f"{ENABLE_HINT}, with any --allow options that this host had"
+ENABLE_HINT = Command("sudo certmesh ssh enable")
+SETUP_HINT = Sentence(t"{ENABLE_HINT}, with any --allow options that this host had")
 """Without `SETUP_FILE`, as after a restore, the command cannot know who could log in."""
-DISABLE_HINT = "sudo certmesh ssh disable"
+DISABLE_HINT = Command("sudo certmesh ssh disable")
 USER_DIRECTIVES = {
     "TrustedUserCAKeys": str(USER_CAS),
     "AuthorizedPrincipalsFile": f"{PRINCIPALS_DIR}/%u",

@@ -12,6 +12,7 @@ import msgspec
 from broker.common.host import openssh, openssh_config, sshd
 from broker.common.host.openssh import SSHServer
 from broker.common.host.openssh_config import Config, Directive
+from broker.common.sentences import Command, Sentence, Wording
 from broker.wire.people.ssh_trust import SSHDirectiveState
 
 COMMAND_LINE = Path("sshd's command line")
@@ -29,7 +30,7 @@ class SSHFileUsage(msgspec.Struct, frozen=True):
     user_ca: SSHDirectiveState = "unknown"
     user_krl: SSHDirectiveState = "unknown"
     problem: str = ""
-    hint: str = ""
+    hint: Wording = ""
 
 
 def read_config(daemon: sshd.Daemon, planned: dict[Path, str] | None = None) -> Config:
@@ -78,7 +79,7 @@ def check(
     if config.unreadable and not is_checked:
         return SSHFileUsage(
             problem=f"cannot tell whether sshd enforces revocations without {config.unreadable[0]}",
-            hint=f"let all users read it, or check it as root: {openssh.ENABLE_HINT}",
+            hint=Sentence(t"let all users read it, or check it as root: {openssh.ENABLE_HINT}"),
         )
     usage = SSHFileUsage("yes", "yes") if config.unreadable else _check_directives(config, daemon)
     if not daemon.pid:  # no process shows with which options systemd starts sshd
@@ -90,7 +91,7 @@ def check(
     return SSHFileUsage(
         problem=usage.problem
         or "cannot tell whether sshd enforces revocations, because its configuration has changed",
-        hint=usage.hint or (daemon.reload_command if loaded_ns else openssh.ENABLE_HINT),
+        hint=usage.hint or (Command(daemon.reload_command) if loaded_ns else openssh.ENABLE_HINT),
     )
 
 
@@ -115,10 +116,12 @@ def _check_directives(config: Config, daemon: sshd.Daemon) -> SSHFileUsage:
     return SSHFileUsage(user_ca, "yes")
 
 
-def _advise_drop_in(daemon: sshd.Daemon) -> str:
+def _advise_drop_in(daemon: sshd.Daemon) -> Wording:
     """`ssh enable` writes the drop-in again, but does not edit sshd's main file."""
     planned = read_config(daemon, {openssh.SERVER_DROP_IN: ""})
     if openssh.SERVER_DROP_IN in planned.paths:
         return openssh.ENABLE_HINT
     line = f"Include {openssh.SERVER_DROP_IN}"
-    return f"make `{line}` the first line of {daemon.config_file}, then: {openssh.ENABLE_HINT}"
+    return Sentence(
+        t"make `{line}` the first line of {daemon.config_file}, then: {openssh.ENABLE_HINT}"
+    )

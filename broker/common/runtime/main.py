@@ -91,7 +91,7 @@ def has_once_flag(argv: Sequence[str] | None = None) -> bool:
 def _reject_rehearsal(paths: Paths) -> None:
     if paths.is_rehearsal:
         refusal = rehearsal.build_refusal("run this program")
-        raise SettingsError(refusal.detail, hint=refusal.hint)
+        raise SettingsError(refusal.detail, hint=refusal.marked_hint)
 
 
 def _raise_descriptor_limit() -> None:

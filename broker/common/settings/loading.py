@@ -20,6 +20,7 @@ import msgspec
 from broker.common import rehearsal
 from broker.common.duration import Duration
 from broker.common.errors import SettingsError
+from broker.common.sentences import Command, Sentence, Wording
 from broker.common.settings import shared, validation
 from broker.common.settings.hooks import fill_in_default_hook_events
 from broker.common.settings.sections import (
@@ -67,7 +68,10 @@ def load_layers(path: Path, environ: Mapping[str, str] | None = None) -> Setting
             f"cannot read {path}: {error.strerror}",
             hint="replace the file, or pass the correct --home"
             if error.errno == errno.EFBIG
-            else "run `certmesh init` or `certmesh join` first, or pass the correct --home",
+            else (
+                t"run `{Command('certmesh init')}` or `{Command('certmesh join')}` first, or pass "
+                t"the correct --home"
+            ),
         ) from None
     except InvalidTOMLError as error:
         raise SettingsError(f"{path}: {error}", hint="fix the syntax error in the file") from None
@@ -166,15 +170,21 @@ def parse_settings(raw: Mapping[str, Any], source: str) -> Settings:
         raise SettingsError.in_source(source, reason, hint=_suggest_fix(str(error))) from None
 
 
-def _suggest_fix(error: str) -> str:
+def _suggest_fix(error: str) -> Wording:
     """Return the hint for a validation error. `config set` cannot repair an unknown name."""
     unknown = re.search(r"unknown field `(?:([\w-]+)` - at `\$\.(\w+)`$)?", error)
     if unknown is None:
-        return "correct that key with certmesh config set, or remove it with config unset"
+        return Sentence(
+            t"correct that key with {Command('certmesh config set')}, or remove it with config "
+            t"unset"
+        )
     key, section = unknown.groups()
     if section is None:
         return "correct or remove that name in the file"
-    return f"correct its spelling in the file, or run: certmesh config unset {section}.{key}"
+    return Sentence(
+        t"correct its spelling in the file, or run: "
+        t"{Command(f'certmesh config unset {section}.{key}')}"
+    )
 
 
 def _decode_duration(kind: type, value: object) -> object:
@@ -223,7 +233,8 @@ def check_address_lists(settings: Settings, source: str) -> None:
     for name in ADDRESS_LISTS:
         for problem in iter_unusable_items(name, attrgetter(name)(settings)):
             raise SettingsError(
-                f"{source}: {name}: {problem}", hint=f"certmesh config set {name} ADDRESS,..."
+                f"{source}: {name}: {problem}",
+                hint=Command(f"certmesh config set {name} ADDRESS,..."),
             )
 
 

@@ -7,6 +7,7 @@ from cryptography import x509
 from msgspec.structs import replace
 
 from broker.common.errors import ConflictError, ForbiddenError, MalformedMessageError, NotFoundError
+from broker.common.sentences import Command
 from broker.common.units import UnixSeconds
 from broker.server.authority.changes.ssh_rollover import get_member_ssh_status_report
 from broker.server.authority.keys.state import AuthorityState
@@ -213,14 +214,14 @@ def _require_revocable_remotely(row: InventoryRow, reason: str) -> None:
         case HolderKind.SSH_USER:
             raise ForbiddenError(
                 "an API token or a dashboard session cannot revoke SSH access",
-                hint=f"certmesh ssh revoke {row.holder}",
+                hint=Command(f"certmesh ssh revoke {row.holder}"),
             )
         case HolderKind.SSH_LOGIN:
             # Anyone who signs in can present another person's public key.
             if is_key_compromise(reason):
                 raise ForbiddenError(
                     "an API token or a dashboard session cannot revoke an SSH key",
-                    hint=f"certmesh login block {row.holder}",
+                    hint=Command(f"certmesh login block {row.holder}"),
                 )
         case (
             HolderKind.MEMBER
@@ -252,7 +253,7 @@ def _find_or_build_inventory_row(
     if not _ISSUED_SERIAL.fullmatch(serial):
         raise NotFoundError(
             f"this CA has issued no certificate with serial number {serial[:80]!r}",
-            hint="give all 32 hex digits, as shown by: certmesh cert list --all",
+            hint=t"give all 32 hex digits, as shown by: {Command('certmesh cert list --all')}",
         )
     return revocation.build_inventory_row_for_unknown_serial(serial, 0, now)
 
@@ -266,7 +267,7 @@ def _verify_and_build_row(authority: AuthorityState, der: bytes) -> InventoryRow
     if not any(_is_signed_by(leaf, issuing) for issuing in list_trusted_issuing_certs(authority)):
         raise NotFoundError(
             "this certificate was issued by another CA, or by one that a rollover has retired",
-            hint="to see the certificates of this CA: certmesh cert list --all",
+            hint=t"to see the certificates of this CA: {Command('certmesh cert list --all')}",
         )
     ledger = authority.ledger
     ids = leaf.subject.get_attributes_for_oid(x509.NameOID.SERIAL_NUMBER)

@@ -25,6 +25,7 @@ from broker.common.host import mounts
 from broker.common.runtime.files import ensure_private_directory
 from broker.common.runtime.parent_death import die_with_reading_parent
 from broker.common.runtime.paths import Paths
+from broker.common.sentences import Command, Sentence, Wording
 from broker.common.settings.sections import Settings
 from broker.common.units import UnixSeconds
 from broker.server.authority.keys.vault import StoredCA, load_ca_key_directory
@@ -92,7 +93,7 @@ def make_backup(settings: Settings, paths: Paths, params: BackupParams) -> Stage
     if is_configured and (point := mounts.find_unmounted(target.parent)) is not None:
         raise errors.StorageError(
             f"cannot write {target}: no disk is mounted at {point}",
-            hint=f"sudo mount {shlex.quote(str(point))}",
+            hint=Command(f"sudo mount {shlex.quote(str(point))}"),
         )
     staged = get_backup_staging_path(target)
     work_parent = Path(params.work_directory or paths.data)
@@ -113,12 +114,14 @@ def make_backup(settings: Settings, paths: Paths, params: BackupParams) -> Stage
         raise
 
 
-def _advise_on_write_error(error: OSError, directory: Path, *, is_configured: bool) -> str:
+def _advise_on_write_error(error: OSError, directory: Path, *, is_configured: bool) -> Wording:
     if error.errno in {errno.ENOSPC, errno.EDQUOT}:
         return f"free up disk space in {directory}"
     if is_configured and _is_in_unit_sandbox():
-        command = f"sudo certmesh config set backup.directory {shlex.quote(str(directory))}"
-        return f"mount the backup disk; if it is mounted, run: {command}"
+        command = Command(
+            f"sudo certmesh config set backup.directory {shlex.quote(str(directory))}"
+        )
+        return Sentence(t"mount the backup disk; if it is mounted, run: {command}")
     return f"check that the node can write to {directory}, or choose another directory"
 
 
@@ -157,7 +160,7 @@ def _write_backup(settings: Settings, paths: Paths, workdir: Path, staged: Path)
     if not mesh.recovery_key:
         raise errors.ConflictError(
             "this mesh was created without a recovery kit, so a backup could not be decrypted",
-            hint="certmesh ca slot add recovery",
+            hint=Command("certmesh ca slot add recovery"),
         )
     key = os.urandom(backup_format.KEY_BYTES)
     identity = backup_format.BackupKeyHPKEContext(
@@ -194,7 +197,7 @@ def _copy_backup_files(
     """Copy a consistent snapshot of the ledger, CA key directories and settings into `workdir`."""
     membership = read_membership(paths)
     if membership is None:
-        raise errors.NoMeshError("this host is not in a mesh", hint="certmesh status")
+        raise errors.NoMeshError("this host is not in a mesh", hint=Command("certmesh status"))
     copy_local_ledger(settings, paths, workdir / LEDGER)
     # Copy the archive after the ledger: rows are archived before they are deleted from the ledger.
     copy_archive(paths.ledger, workdir / ARCHIVE)

@@ -7,6 +7,7 @@ can encrypt another CA, with settings of their choice, for the same kit.
 from contextlib import suppress
 
 from broker.common.errors import BackupRejectedError
+from broker.common.sentences import Command
 from broker.server.authority.keys.vault import StoredCA
 from broker.server.ledger.ledger import Ledger
 from broker.server.rules.pki import chain, recovery_kit, seal_format
@@ -43,8 +44,8 @@ def verify(ledger: Ledger, vault: StoredCA, slot_id: str, params: RestoreParams)
         return "unknown"  # a rollover without the old root key leaves no proof
     raise BackupRejectedError(
         "this backup may be forged: its CA does not have the expected fingerprint",
-        hint="use a different backup; if you replaced the CA after making the kit, add --pin with "
-        "the root's sha256. On a host that you trust: certmesh ca show",
+        hint=t"use a different backup; if you replaced the CA after making the kit, add --pin "
+        t"with the root's sha256; {Command('certmesh ca show', on='a host that you trust')}",
     )
 
 

@@ -20,6 +20,7 @@ from broker.common.errors import MeshExistsError, NameNotAllowedError
 from broker.common.host.addresses import detect_addresses, get_bridge_or_loopback_addresses
 from broker.common.runtime.files import ensure_private_directory
 from broker.common.runtime.paths import Paths
+from broker.common.sentences import Command
 from broker.common.settings.sections import Settings
 from broker.common.text import normalize_text
 from broker.server.authority.changes.external_path_check import require_external_chain_usable
@@ -63,7 +64,7 @@ from broker.wire.authority.ca import CreateMeshParams, CreateMeshResult
 from broker.wire.authority.policy import Policy, normalize_crl_url
 from broker.wire.authority.recovery_kit import format_kit_id
 from broker.wire.journal.facts import MemberJoined, MeshCreated, RootCrossSigned
-from broker.wire.monitoring.problems import Problem, ProblemCode, list_texts
+from broker.wire.monitoring.problems import Problem, ProblemCode, build_warning, list_texts
 from broker.wire.node import Membership, NodeEndpoint
 
 PASSPHRASE_LENGTH_MIN = 12
@@ -92,7 +93,8 @@ def create_mesh(settings: Settings, paths: Paths, request: CreateMeshParams) -> 
     """
     if read_membership(paths) is not None:
         raise MeshExistsError(
-            "this host is already in a mesh", hint="to see which one, run: certmesh status"
+            "this host is already in a mesh",
+            hint=t"to see which one, run: {Command('certmesh status')}",
         )
     check_mesh_name_is_dns_label(request.name)
     if len(normalize_text(request.passphrase)) < PASSPHRASE_LENGTH_MIN:
@@ -264,7 +266,7 @@ def _collect_policy_warnings(settings: Settings, request: CreateMeshParams) -> t
         ProblemCode.OUTAGE_AT_RISK: ca_outage_budget.suggest_settings(request.policy),
         ProblemCode.POLICY_FEW_ATTEMPTS: attempts,
     }
-    return tuple(Problem(code, text) for code, text in advice.items() if text)
+    return tuple(build_warning(code, text) for code, text in advice.items() if text)
 
 
 def _build_first_node_sans(

@@ -13,6 +13,7 @@ from broker.common.certfiles.pem import split_concatenated_der
 from broker.common.clock import wall_clock_s
 from broker.common.errors import NoMeshError
 from broker.common.runtime.paths import Paths
+from broker.common.sentences import Command
 from broker.common.settings.sections import Settings
 from broker.server.authority.keys import root_key
 from broker.server.authority.keys.vault import StoredCA, find_sealed_root_key, load_ca_key_directory
@@ -71,5 +72,7 @@ def run_cross_sign_root_command(_settings: Settings, paths: Paths) -> int:
 def require_ca_key_directory(paths: Paths) -> StoredCA:
     vault = load_ca_key_directory(paths.authority)
     if vault is None:
-        raise NoMeshError("this machine has no CA", hint="on a CA host: certmesh ca show")
+        raise NoMeshError(
+            "this machine has no CA", hint=Command("certmesh ca show", on="a CA host")
+        )
     return vault

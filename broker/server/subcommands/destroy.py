@@ -23,6 +23,7 @@ from broker.common.clock import wall_clock_s
 from broker.common.runtime.files import ensure_private_directory, fsync_directory, write_atomic
 from broker.common.runtime.paths import Paths
 from broker.common.runtime.zmq_curve_keys import get_curve_key_directory
+from broker.common.sentences import Command
 from broker.common.settings.sections import Settings
 from broker.server.cluster.backup import fresh_copy
 from broker.server.cluster.backup.rehearsal import is_rehearsal_ledger
@@ -165,15 +166,16 @@ def _require_primary_is_sole_key_holder(ledger: Ledger, membership: Membership) 
     if ledger.mesh() is None or phase not in PRIMARY_PHASES:
         raise errors.NotPrimaryError(
             f"{membership.host} is not the primary of {membership.mesh_name}; nothing was changed",
-            hint="run this on the primary; to remove only this host, run: certmesh leave",
+            hint=t"run this on the primary; to remove only this host, run: "
+            t"{Command('certmesh leave')}",
         )
     others = [row.host for row in ledger.list_ca_key_holders() if row.host != membership.host]
     if others:
         raise errors.ConflictError(
             f"the CA key is also on {', '.join(others)}, which would take over; nothing was "
             "changed",
-            hint=f"first: certmesh standby remove {others[0]}; or if the mesh has revoked this "
-            "host, run: certmesh leave",
+            hint=t"first: {Command(f'certmesh standby remove {others[0]}')}; or if the mesh has "
+            t"revoked this host, run: {Command('certmesh leave')}",
         )
 
 

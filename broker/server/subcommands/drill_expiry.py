@@ -13,6 +13,7 @@ from broker.common.display.formatting import format_count
 from broker.common.duration import format_duration_floor
 from broker.common.errors import CertificateExpiredError, KeyRejectedError, MeshError, NoMeshError
 from broker.common.runtime.paths import Paths
+from broker.common.sentences import Command, Sentence
 from broker.common.settings.sections import Settings
 from broker.common.units import UnixSeconds
 from broker.server.authority.signing.issue import issue_and_verify_test_certificate
@@ -42,7 +43,7 @@ def _require_no_failures(failures: list[str], count: int) -> None:
         listed = "; ".join(failures[:FAILURES_LISTED_MAX])
         raise KeyRejectedError(
             f"{len(failures)} of {count} could not renew: {listed}",
-            hint="certmesh ca policy show; certmesh ca rollover status",
+            hint=t"{Command('certmesh ca policy show')}; {Command('certmesh ca rollover status')}",
         )
 
 
@@ -77,7 +78,7 @@ class RenewalAtExpiryDrill(FailoverDrill):
             except MeshError as error:
                 failures.append(f"{member.host}: {error.detail}")
         if not count:
-            raise NoMeshError("no host has a certificate yet", hint="certmesh status")
+            raise NoMeshError("no host has a certificate yet", hint=Command("certmesh status"))
         _require_no_failures(failures, count)
         return CheckResult(
             "ok",
@@ -139,8 +140,10 @@ class RenewalAtExpiryDrill(FailoverDrill):
         return CheckResult(
             "warn",
             "a host that is offline when its certificate expires must be re-enrolled manually",
-            f"allow late renewals: {expired_grace.suggest_command(policy, 0)}; "
-            "or re-enroll it: certmesh invite create HOST --rejoin",
+            Sentence(
+                t"allow late renewals: {expired_grace.suggest_command(policy, 0)}; or re-enroll "
+                t"it: {Command('certmesh invite create HOST --rejoin')}"
+            ),
         )
 
     def _iter_members_with_certificates(self) -> Iterator[tuple[MemberRow, CertificateRow]]:

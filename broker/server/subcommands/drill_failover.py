@@ -18,6 +18,7 @@ from broker.common.clock import boottime_ms, wall_clock_s
 from broker.common.errors import LedgerDamagedError, MeshError, NoMeshError
 from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.paths import Paths
+from broker.common.sentences import Command, Sentence, Wording
 from broker.common.settings.sections import Settings
 from broker.common.text import TEXT_LENGTH_MAX
 from broker.common.units import UnixSeconds
@@ -41,7 +42,7 @@ from broker.server.subcommands.snapshot import (
 )
 from broker.wire.authority.key_slots import UNATTENDED_SLOT_KINDS
 from broker.wire.certificates.expiry_dates import ExpiryDates, find_earliest_expiry
-from broker.wire.console_api import DrillCheckResult, DrillReport
+from broker.wire.console_api import DrillCheckResult, DrillReport, build_check
 from broker.wire.journal.facts import FailoverPromoted
 from broker.wire.node import Membership
 
@@ -53,7 +54,7 @@ class CheckResult(NamedTuple):
 
     state: Literal["ok", "warn", "skip"]
     detail: str
-    hint: str = ""
+    hint: Wording = ""
 
 
 def run_failover_drill(settings: Settings, paths: Paths) -> int:
@@ -123,10 +124,10 @@ class FailoverDrill:
         except MeshError as error:
             state = "fail"
             detail = error.detail
-            hint = error.hint
+            hint = error.marked_hint
         elapsed_ms = boottime_ms() - started_ms
-        step = DrillCheckResult(
-            name, state, detail[:TEXT_LENGTH_MAX], hint[:TEXT_LENGTH_MAX], elapsed_ms
+        step = build_check(
+            name, state, detail[:TEXT_LENGTH_MAX], Sentence(hint).cut(TEXT_LENGTH_MAX), elapsed_ms
         )
         self._steps.append(step)
         return state != "fail"
@@ -134,7 +135,7 @@ class FailoverDrill:
     def _copy_ledger_and_ca_files(self) -> CheckResult:
         self._membership = read_membership(self._paths)
         if self._membership is None:
-            raise NoMeshError("this host is not in a mesh", hint="certmesh status")
+            raise NoMeshError("this host is not in a mesh", hint=Command("certmesh status"))
         size = copy_local_ledger(self._settings, self._paths, self._workdir / "ledger.db")
         files = copy_ca_key_directory(self._paths.authority, self._workdir / "ca")
         keys = f"and {files} CA files" if files else ("but no CA files, because this node has none")
@@ -156,7 +157,7 @@ class FailoverDrill:
         if not standbys:
             raise NoMeshError(
                 "the mesh has no standby",
-                hint="on the primary: certmesh standby nominate HOST",
+                hint=Command("certmesh standby nominate HOST", on="the primary"),
             )
         return CheckResult("ok", f"standby {', '.join(standbys)}")
 
@@ -184,12 +185,14 @@ class FailoverDrill:
                     "skip",
                     f"the {' or '.join(untested)} slot was not tested, because only the running "
                     "node can unlock the CA key with it",
-                    "after the next restart: certmesh status --wait unlocked",
+                    Sentence(
+                        t"after the next restart: {Command('certmesh status --wait unlocked')}"
+                    ),
                 )
             return CheckResult(
                 "warn",
                 "the CA key must be unlocked manually because there is no credential file",
-                "after each start: certmesh ca unlock",
+                Sentence(t"after each start: {Command('certmesh ca unlock')}"),
             )
         opened = unlock_ca_keys_with_credential_file(vault.sealed, credential)
         self._issuer = Issuer.open(
@@ -290,7 +293,7 @@ class FailoverDrill:
         ]
         others = [row for row in certified if row.host != self._get_copied_membership().host]
         if not certified:
-            raise NoMeshError("no host has a certificate yet", hint="certmesh status")
+            raise NoMeshError("no host has a certificate yet", hint=Command("certmesh status"))
         return (others or certified)[0]
 
     def _get_copied_ledger(self) -> Ledger:

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from broker.common import path_checks
 from broker.common.errors import ConflictError, LedgerDamagedError, NoMeshError
 from broker.common.runtime.paths import Paths
+from broker.common.sentences import Command
 from broker.common.settings.sections import Settings
 from broker.server.engine.core.lock import hold_broker_lock
 from broker.server.engine.node.ledger_factory import open_postgres_backend
@@ -102,12 +103,14 @@ def _plan_migration(
     if membership is None:
         raise NoMeshError("this host is not in a mesh", hint="nothing was changed")
     if params.database == settings.broker.database:
-        raise ConflictError("the ledger is already stored there", hint="certmesh config show")
+        raise ConflictError(
+            "the ledger is already stored there", hint=Command("certmesh config show")
+        )
     if params.database and settings.broker.database:
         raise ConflictError(
             "cannot migrate directly from one database server to another",
-            hint="stop the standbys and move the ledger through a file, so that no host can keep "
-            "using the old database: certmesh ledger migrate file",
+            hint=t"stop the standbys and move the ledger through a file, so that no host can keep "
+            t"using the old database: {Command('certmesh ledger migrate file')}",
         )
     broker_settings = replace(settings.broker, database=params.database)
     return membership.host, replace(settings, broker=broker_settings)
@@ -115,14 +118,15 @@ def _plan_migration(
 
 def _require_ledger_file_exists(paths: Paths) -> None:
     if not path_checks.exists(paths.ledger):
-        raise NoMeshError(f"{paths.ledger} is missing", hint="certmesh status")
+        raise NoMeshError(f"{paths.ledger} is missing", hint=Command("certmesh status"))
 
 
 def _require_no_unreplicated_entries(source: Ledger) -> None:
     if source.count_unreplicated_entries():
         raise ConflictError(
             "this host has journal rows that the primary has not merged yet",
-            hint="start the node, wait until `certmesh standby list` shows no lag, then try again",
+            hint=t"start the node, wait until `{Command('certmesh standby list')}` shows no lag, "
+            t"then try again",
         )
 
 

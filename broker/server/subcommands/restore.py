@@ -29,6 +29,7 @@ from broker.common.clock import wall_clock_s
 from broker.common.host.addresses import detect_addresses, is_local_address
 from broker.common.runtime.files import ensure_private_directory, fsync_directory, write_atomic
 from broker.common.runtime.paths import Paths
+from broker.common.sentences import Command
 from broker.common.settings.sections import Settings
 from broker.common.text import EncodingError, decode_text
 from broker.server.authority.keys.vault import (
@@ -78,7 +79,7 @@ from broker.wire.node import Membership
 
 WORKDIR_PREFIX = "restoring-"
 SETTINGS_BYTES_MAX = 1_048_576
-REHEARSAL_NOTE = f"This is a rehearsal of a restore. To end it: {rehearsal.END_COMMAND}\n"
+REHEARSAL_NOTE = f"This is a rehearsal of a restore. To end it: {rehearsal.END_COMMAND.text}\n"
 
 
 def run_restore_command(settings: Settings, paths: Paths, *, file: Path) -> int:
@@ -124,7 +125,8 @@ def restore_backup(
     if not params.verify_only and read_membership(paths) is not None:
         raise errors.MeshExistsError(
             "cannot restore: this host is already in a mesh",
-            hint="use a different --home, or destroy the mesh first: certmesh ca destroy",
+            hint=t"use a different --home, or destroy the mesh first: "
+            t"{Command('certmesh ca destroy')}",
         )
     signed, header = _read_verified_header(
         file, accept_unsigned=params.unsigned or params.verify_only
@@ -343,7 +345,7 @@ def _build_result_from_backup(
         settings=_read_settings_file(backup),
         has_root_key=backup.has_root_key,
         services=backup.services,
-        steps=tuple(format_step(step) for step in backup.steps if not _is_for_service(step)),
+        steps=tuple(format_step(step).text for step in backup.steps if not _is_for_service(step)),
         replacement=backup.steps,
         origin=backup.origin,
     )

@@ -11,6 +11,7 @@ import msgspec
 
 from broker.common import errors
 from broker.common.runtime.paths import Paths
+from broker.common.sentences import Command
 from broker.common.settings.sections import Settings
 from broker.server.authority.keys.vault import StoredCA, find_sealed_root_key, load_ca_key_directory
 from broker.server.cluster.backup.file import AUTHORITY
@@ -80,8 +81,8 @@ def _find_on_node(paths: Paths, vault: StoredCA) -> seal.SealedKeys:
     if sealed is None:
         raise errors.NotFoundError(
             "the root key is not on this machine",
-            hint="run this on the node that `certmesh ca show` names, or add --backup FILE with a "
-            "backup of the node that created the CA",
+            hint=t"run this on the node that `{Command('certmesh ca show')}` names, or add "
+            t"--backup FILE with a backup of the node that created the CA",
         )
     return sealed
 

@@ -18,7 +18,7 @@ def run_verify_ledger_command(settings: Settings, paths: Paths) -> int:
     If the ledger is unreadable, the first bad row is 0 and `code` and `hint` give the cause, so
     that an unreachable database is not mistaken for a damaged one.
     """
-    error_fields = {}
+    error_fields: dict[str, object] = {}
     try:
         chain = audit_local_ledger(settings, paths).chain
         verdict = AuditVerificationResult(
@@ -26,7 +26,7 @@ def run_verify_ledger_command(settings: Settings, paths: Paths) -> int:
         )
     except MeshError as error:
         verdict = AuditVerificationResult(0, "", 0, error.detail)
-        error_fields = {"code": error.code.value, "hint": error.hint}
+        error_fields = error.to_dict()
     output = msgspec.to_builtins(verdict) | error_fields
     sys.stdout.write(msgspec.json.encode(output).decode() + "\n")
     return Exit.OK if verdict.first_bad is None else Exit.FAILED

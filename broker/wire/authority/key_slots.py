@@ -13,6 +13,7 @@ from broker.wire.api import APIRequest, endpoint
 from broker.wire.authority.ca import CAInfoView, OptionalPassphraseText, Passphrase, PassphraseText
 from broker.wire.authority.root_key import KitText
 from broker.wire.base import Body, RedactedRepr, Reply, Request, with_schema_name
+from broker.wire.command_spans import Commands, Marked
 from broker.wire.hosts.roster import AuthenticatedPeer
 from broker.wire.ids import Count, Hex, Host, Text, TOTPCode
 from broker.wire.node import NodeEndpoint
@@ -84,6 +85,9 @@ class KeySlotChangeReply(RedactedRepr, Reply, frozen=True, tag="slot-answer"):
     totp_uri: Text = ""
     totp_key: Text = ""
     note: Text = ""
+    note_commands: Commands = None
+
+    marked_note = Marked("note")
 
 
 @endpoint(

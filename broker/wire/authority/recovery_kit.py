@@ -5,6 +5,7 @@ from broker.wire.authority.ca import OptionalPassphraseText, Passphrase
 from broker.wire.authority.key_slots import SLOT_TIMEOUT_MS
 from broker.wire.authority.root_key import KitText
 from broker.wire.base import RedactedRepr, Reply
+from broker.wire.command_spans import Commands, Marked
 from broker.wire.ids import Text
 
 KIT_ID_LENGTH = 8
@@ -27,6 +28,9 @@ class NewKitReply(RedactedRepr, Reply, frozen=True, tag="new-kit"):
     slot_id: Text
     secret: Text = ""
     root_key_note: Text = ""
+    root_key_note_commands: Commands = None
+
+    marked_root_key_note = Marked("root_key_note")
 
 
 @endpoint(

@@ -11,6 +11,7 @@ from broker.wire.authority.ca import Passphrase, PassphraseText
 from broker.wire.authority.policy import Patterns
 from broker.wire.authority.root_key import KitText
 from broker.wire.base import RedactedRepr, Reply
+from broker.wire.command_spans import Commands, Marked
 from broker.wire.ids import Count, Hex, Host, Text, UnixSeconds
 
 START_TIMEOUT_MS = 60_000
@@ -110,3 +111,12 @@ class RolloverView(Reply, frozen=True, tag="rollover-view"):
     ssh_away: tuple[Host, ...] = ()
     ssh: Text = ""
     cut_off: Text = ""
+    detail_commands: Commands = None
+    outside_commands: Commands = None
+    ssh_commands: Commands = None
+    cut_off_commands: Commands = None
+
+    marked_detail = Marked("detail")
+    marked_outside = Marked("outside")
+    marked_ssh = Marked("ssh")
+    marked_cut_off = Marked("cut_off")

@@ -4,11 +4,14 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
+from broker.common import sentences
+from broker.common.sentences import Sentence, Wording
 from broker.wire import ids, released_wording
 from broker.wire.base import Body, Reply, Request
 from broker.wire.certificates.local_names import AnnouncedNames
+from broker.wire.command_spans import Commands, Marked
 from broker.wire.hosts.replacement import ServiceSetup
-from broker.wire.monitoring.problems import Action, HealthProblem
+from broker.wire.monitoring.problems import Action, HealthProblem, build_action
 from broker.wire.people.ssh_trust import ALLOW_MAX, AllowedRole, SSHHostReport
 
 DEPLOYMENTS_MAX = 64
@@ -310,21 +313,35 @@ class Deployment(Body, frozen=True):
     """Who issued the certificate from `source`."""
     local_names: AnnouncedNames = ()
     """What its host has observed about the `.local` names that it announces for it."""
+    hint_commands: Commands = None
+    advice_commands: Commands = None
+
+    marked_hint = Marked("hint")
+    marked_advice = Marked("advice")
 
     @property
     def key(self) -> str:
         return f"{self.host}/{self.kind}/{self.name}"
 
     @property
-    def action(self) -> Action:
-        if self.command:
-            return Action(self.command, self.host, self.advice)
-        return Action(advice=self.hint)
+    def marked_problem(self) -> Sentence:
+        """`problem` and `detail` quote the host's stored report, which has only text."""
+        return released_wording.read_commands(self.problem)
 
     @property
-    def warning(self) -> str:
+    def marked_detail(self) -> Sentence:
+        return released_wording.read_commands(self.detail)
+
+    @property
+    def action(self) -> Action:
+        if self.command:
+            return build_action(self.command, self.host, self.marked_advice)
+        return build_action(advice=self.marked_hint)
+
+    @property
+    def warning(self) -> Wording:
         """The problem with its hint, or "" if there is none."""
-        return ": ".join(filter(None, (self.problem, self.hint)))
+        return sentences.join(": ", filter(None, (self.marked_problem, self.marked_hint)))
 
 
 class ListDeployments(Request, frozen=True, tag="list-deployments"):

@@ -2,6 +2,7 @@
 
 from broker.wire.base import Body, Message, RedactedRepr
 from broker.wire.certificates.guests import GuestUse, KeyType
+from broker.wire.command_spans import Commands, Marked
 from broker.wire.ids import Count, Hex, Host, Text, UnixSeconds
 from broker.wire.monitoring.problems import Problem
 from broker.wire.people.access import Person
@@ -56,3 +57,6 @@ class PhoneLink(RedactedRepr, Message, frozen=True, tag="phone-link"):
     not_after: UnixSeconds | None = None
     problems: tuple[Problem, ...] = ()
     sites: tuple[Text, ...] = ()
+    error_commands: Commands = None
+
+    marked_error = Marked("error")

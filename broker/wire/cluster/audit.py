@@ -6,6 +6,7 @@ from msgspec import Meta
 
 from broker.wire.api import APIRequest, endpoint
 from broker.wire.base import Body, Reply, Request, with_schema_name
+from broker.wire.command_spans import Commands, Marked
 from broker.wire.ids import Count, Hex, Host, Sequence, Term, Text, UnixSeconds
 
 VERIFY_TIMEOUT_MS = 60_000
@@ -100,6 +101,9 @@ class ComplianceRuleResult(Body, frozen=True):
     state: Literal["ok", "warn", "fail"]
     detail: Text
     hint: Text = ""
+    hint_commands: Commands = None
+
+    marked_hint = Marked("hint")
 
 
 class ComplianceView(Reply, frozen=True, tag="compliance-view"):

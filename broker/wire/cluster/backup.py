@@ -4,6 +4,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
+from broker.common.sentences import Command, Sentence, Wording
 from broker.wire.api import APIRequest, endpoint
 from broker.wire.base import Body, RedactedRepr, Reply, Request, with_schema_name
 from broker.wire.hosts.enrollment import PublicMeshInfoReply
@@ -22,12 +23,13 @@ AUDIT_EXPORT_FILE = "audit.ndjson"
 REPLACED_CA_PROBLEM = (
     "the backup is of a CA that has been replaced; every host would have to join again"
 )
-MID_ROLLOVER_PROBLEM = (
-    "the CA was replaced after this backup; after restoring it, run: certmesh ca rollover finish"
+MID_ROLLOVER_PROBLEM = Sentence(
+    t"the CA was replaced after this backup; after restoring it, run: "
+    t"{Command('certmesh ca rollover finish')}"
 )
 
 
-def describe_rollover_effect(pin: Hex, next_pin: Hex, current_pin: Hex) -> Text:
+def describe_rollover_effect(pin: Hex, next_pin: Hex, current_pin: Hex) -> Wording:
     """Describe how a CA rollover affects a backup, or return "" if its CA is still active.
 
     Args:

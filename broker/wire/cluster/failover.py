@@ -1,11 +1,14 @@
 """Operator messages about standbys, failover, recovery drills and split-brain conflicts."""
 
+from itertools import chain, repeat
 from typing import Literal
 
+from broker.common.sentences import Sentence
 from broker.wire.api import APIRequest, endpoint
 from broker.wire.authority.root_key import RootKeySharing
 from broker.wire.base import Ack, Body, Reply, Request, with_schema_name
 from broker.wire.cluster.signed_statements import TakeoverRules
+from broker.wire.command_spans import Commands, Marked, unpack
 from broker.wire.ids import CAState, Count, Hex, Host, Role, Sequence, Term, Text, UnixSeconds
 from broker.wire.monitoring.sharing import FailoverGap
 
@@ -42,6 +45,9 @@ class StandbyListEntry(Body, frozen=True):
     gaps: tuple[FailoverGap, ...] = ()
     rules: TakeoverRules | None = None
     often_off: bool = False
+    hint_commands: Commands = None
+
+    marked_hint = Marked("hint")
 
 
 Drill = Literal["primary-loss", "expiry", "restore"]
@@ -238,6 +244,15 @@ class MergeConflictListEntry(Body, frozen=True):
     todo: tuple[Text, ...] = ()
     kept_side: MergeConflictSideView | None = None
     lost_side: MergeConflictSideView | None = None
+    said_commands: Commands = None
+    todo_commands: tuple[Commands, ...] = ()
+
+    marked_said = Marked("said")
+
+    @property
+    def marked_todo(self) -> list[Sentence]:
+        spans = chain(self.todo_commands, repeat(None))
+        return list(map(unpack, self.todo, spans, strict=False))
 
 
 class ListMergeConflictReviews(Request, frozen=True, tag="list-reviews"):

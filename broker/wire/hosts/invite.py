@@ -12,6 +12,7 @@ from itertools import islice
 import msgspec
 
 from broker.common.errors import InviteMalformedError
+from broker.common.sentences import Command
 from broker.common.text import INVISIBLE_CHARS
 from broker.wire.mesh_api import InviteTicket
 
@@ -73,7 +74,7 @@ def decode_invite(text: str) -> InviteTicket:
         "the invite is damaged or incomplete"
         if starts
         else f"an invite starts with {PREFIX!r} and is at most {TEXT_LENGTH_MAX} characters",
-        hint="copy the whole line that `certmesh invite create` printed",
+        hint=t"copy the whole line that `{Command('certmesh invite create')}` printed",
     )
 
 

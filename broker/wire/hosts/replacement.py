@@ -5,6 +5,7 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
+from broker.common.sentences import Command, Sentence
 from broker.wire import ids
 from broker.wire.base import Body
 
@@ -58,5 +59,5 @@ class ServiceSteps(Body, frozen=True):
     deploy: ReplacementStep
 
 
-def format_step(step: ReplacementStep) -> str:
-    return f"sudo {step.command}" + (f"  # {step.note}" if step.note else "")
+def format_step(step: ReplacementStep) -> Sentence:
+    return Command(f"sudo {step.command}") + (f"  # {step.note}" if step.note else "")

@@ -10,9 +10,12 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from broker.common.text import TEXT_LENGTH_MAX, truncate
+from broker.common import sentences
+from broker.common.sentences import Command, Draft, Sentence, Wording
+from broker.common.text import TEXT_LENGTH_MAX
 from broker.wire import ids
 from broker.wire.base import Body, with_schema_name
+from broker.wire.command_spans import Commands, Marked, pack
 
 
 @with_schema_name("StatusProblem")
@@ -27,6 +30,9 @@ class Problem(Body, frozen=True):
     code: ids.Text
     text: ids.Text
     subject: ids.Text = ""
+    text_commands: Commands = None
+
+    marked_text = Marked("text")
 
 
 @with_schema_name("ProblemAction")
@@ -41,11 +47,22 @@ class Action(Body, frozen=True):
     command: ids.Text = ""
     host: ids.Text = ""
     advice: ids.Text = ""
+    advice_commands: Commands = None
+
+    marked_advice = Marked("advice")
 
     @property
     def text(self) -> str:
-        command = f"{self.command}, on {self.host}" if self.command and self.host else self.command
-        return ": ".join(filter(None, (self.advice, command)))
+        return self.marked_text.text
+
+    @property
+    def marked_text(self) -> Sentence:
+        command = self.command and Command(self.command, on=self.host, host_last=True)
+        return sentences.join(": ", filter(None, (self.marked_advice, command)))
+
+
+def build_action(command: Wording = "", host: str = "", advice: Draft = "") -> Action:
+    return Action(str(command), host, **pack(advice=advice))
 
 
 class HealthProblem(Problem, frozen=True):
@@ -73,6 +90,13 @@ class HealthProblem(Problem, frozen=True):
     action: Action | None = None
     deployment: ids.Text = ""
     cause: ids.Text | None = None
+    remedy_commands: Commands = None
+    summary_commands: Commands = None
+    detail_commands: Commands = None
+
+    marked_remedy = Marked("remedy")
+    marked_summary = Marked("summary")
+    marked_detail = Marked("detail")
 
 
 PROBLEMS_MAX = 50
@@ -558,26 +582,32 @@ class ProblemCode(StrEnum):
 
 def build_problem(
     code: str,
-    summary: str,
+    summary: Draft,
     action: Action | None = None,
     subject: str = "",
     *,
-    detail: str = "",
-    remedy: str = "",
+    detail: Wording = "",
+    remedy: Draft = "",
 ) -> HealthProblem:
     """Join the parts into `text`. The code's rule supplies a missing `action` or `remedy`."""
-    text = f"{summary}: {detail}" if detail else summary
+    text = Sentence(t"{summary}: {detail}" if detail else summary)
     if action is not None and action.text:
-        text += f"; {action.text}" if action.advice else f": {action.text}"
+        text += ("; " if action.advice else ": ") + action.marked_text
     return HealthProblem(
         code,
-        truncate(text, TEXT_LENGTH_MAX),
-        subject,
-        remedy=remedy,
-        summary=truncate(summary, TEXT_LENGTH_MAX),
-        detail=truncate(detail, TEXT_LENGTH_MAX),
+        subject=subject,
         action=action,
+        **pack(
+            text=text.truncate(TEXT_LENGTH_MAX),
+            summary=Sentence(summary).truncate(TEXT_LENGTH_MAX),
+            detail=Sentence(detail).truncate(TEXT_LENGTH_MAX),
+            remedy=remedy,
+        ),
     )
+
+
+def build_warning(code: str, text: Draft, subject: str = "") -> Problem:
+    return Problem(code, subject=subject, **pack(text=text))
 
 
 def list_texts(problems: Iterable[Problem]) -> tuple[str, ...]:

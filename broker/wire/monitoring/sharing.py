@@ -6,6 +6,7 @@ from msgspec import Meta, field
 
 from broker.wire.api import APIRequest, endpoint
 from broker.wire.base import Body, RedactedRepr, Reply, Request
+from broker.wire.command_spans import Commands, Marked
 from broker.wire.ids import Host, Sequence, Text
 from broker.wire.journal.records.settings import SettingValue
 from broker.wire.monitoring.reporters import LentTargets
@@ -68,6 +69,9 @@ class FeatureReport(Body, frozen=True):
     hint: Text = ""
     is_starting: bool = False
     cause: Text | None = None
+    hint_commands: Commands = None
+
+    marked_hint = Marked("hint")
 
 
 class FailoverGap(Body, frozen=True):
@@ -81,6 +85,9 @@ class FailoverGap(Body, frozen=True):
     reason: Text
     hint: Text
     cause: Text | None = None
+    hint_commands: Commands = None
+
+    marked_hint = Marked("hint")
 
 
 class SharedSettingsView(Reply, frozen=True, tag="shared-settings-view"):

@@ -8,6 +8,7 @@ from broker.wire import ids
 from broker.wire.api import APIRequest, endpoint
 from broker.wire.authority.policy import LifetimeS
 from broker.wire.base import Body, Reply, Request
+from broker.wire.command_spans import Commands, Marked
 from broker.wire.hosts.roster import AuthenticatedPeer
 from broker.wire.people import ssh_trust
 from broker.wire.people.access import Person
@@ -182,6 +183,9 @@ class SSHRevocationAnswer(Reply, frozen=True, tag="ssh-revocation-answer"):
     restored_at: ids.UnixSeconds | None = None
     blocked: ids.Text = ""
     cloned: tuple[ids.Host, ...] = ()
+    obstacle_commands: Commands = None
+
+    marked_obstacle = Marked("obstacle")
 
 
 @endpoint(

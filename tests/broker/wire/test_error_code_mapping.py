@@ -5,6 +5,7 @@ import pytest
 from broker.common import errors
 from broker.wire.base import ErrorReply
 from broker.wire.codec import convert_error_to_reply, decode_reply_envelope, encode
+from broker.wire.command_spans import pack
 from broker.wire.messages import ReplyEnvelope
 from contrib.generate.golden import REQUEST_ID
 
@@ -31,7 +32,7 @@ def test_every_error_survives_encoding_as_an_error_reply(code: errors.ErrorCode)
     error = errors.map_error_codes_to_classes()[code]("why", hint="do", retry_after_ms=5)
     fault = convert_error_to_reply(error)
     arrived = decode_reply_envelope(encode(ReplyEnvelope(REQUEST_ID, fault))).reply
-    assert arrived == ErrorReply(code=code.value, detail="why", hint="do", retry_after_ms=5)
+    assert arrived == ErrorReply(code=code.value, retry_after_ms=5, **pack(detail="why", hint="do"))
 
 
 def test_very_long_error_is_truncated_so_that_its_reply_can_be_decoded() -> None:

@@ -20,4 +20,4 @@ def test_code_precedes_the_first_colon(description: str, code: str) -> None:
 )
 def test_only_the_caretaker_code_suggests_promotion(powers: str, *, is_suggested: bool) -> None:
     text = standby_text.explain_why_primary_refuses_requests(powers, "COMMAND")
-    assert ("COMMAND" in text) is is_suggested
+    assert ("COMMAND" in str(text)) is is_suggested

@@ -8,6 +8,7 @@ import re
 from collections.abc import Sequence
 
 from broker.server.engine.core.state import CHANGES_MAX
+from broker.wire.command_spans import COMMANDS_MAX
 from broker.wire.monitoring.problems import PROBLEMS_MAX
 from tests.models.churn.resource_measurement import find_entries_that_grew
 from tests.models.churn.simulation import ResourceSnapshot
@@ -27,6 +28,7 @@ CAPS = {
     r"\.failover\.bundle_queries(\[\].*)?$": 4 * 10_000,  # `member_queries.QUERIES_MAX`
     r"\.contacts\._last_contact_ms$": 100_000,  # `leader_heartbeats.CONTACTS_MAX`
     r"\.(found|problem_seen_ms|probe_results\[\]\.problems)$": PROBLEMS_MAX,  # offline members
+    r"\.(found|probe_results\[\]\.problems)\[\]\.\w+_commands$": PROBLEMS_MAX * COMMANDS_MAX,
     r"\.cursor\.problems$": PROBLEMS_MAX,  # replaced at each assessment
     r"\.core\.changes$": CHANGES_MAX,
     r"\.witnesses\.": 4_096,

@@ -15,6 +15,7 @@ from typing import override
 import msgspec
 
 from broker.common.errors import MeshError
+from broker.wire.command_spans import pack
 from broker.wire.mesh_api import ProblemDocument
 from broker.wire.people.operator_names import OPERATOR_HEADER
 from tests.support.cli.sample_views import endpoint
@@ -70,8 +71,7 @@ class FakeConsole:
             title="Refused",
             status=status,
             code=error.code.value,
-            detail=error.detail,
-            hint=error.hint,
+            **pack(detail=error.marked_detail, hint=error.marked_hint),
             retry_after_ms=error.retry_after_ms,
             already=error.already,
             reason=error.reason,

@@ -216,8 +216,8 @@ def sample_conflict_review(
         lost=f"member a8 ({subject}), by nas in term 4, row 70",
         at=NOW,
         sequence=77,
-        said=description,
-        todo=todo,
+        said=str(description),
+        todo=tuple(map(str, todo)),
         kept_side=kept,
         lost_side=lost,
     )

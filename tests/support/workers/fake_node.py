@@ -21,6 +21,7 @@ import msgspec
 
 from broker.common.clock import wall_clock_s
 from broker.common.errors import ErrorCode, MeshError
+from broker.wire.command_spans import pack
 from broker.wire.mesh_api import REPLY_JSON, ProblemDocument
 from broker.wire.node import NodeEndpoint
 from tests.support.polling import PATIENCE_S
@@ -161,8 +162,7 @@ class FakeNode:
             title=error.code.value,
             status=status,
             code=error.code.value,
-            detail=error.detail,
-            hint=error.hint,
+            **pack(detail=error.marked_detail, hint=error.marked_hint),
             primary=self.primary if error.code is ErrorCode.NOT_PRIMARY else None,
         )
         headers = {"Content-Type": "application/problem+json"}

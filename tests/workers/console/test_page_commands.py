@@ -71,5 +71,7 @@ def test_commands_in_templates_exist() -> None:
 def test_long_text_is_cut_unless_it_has_a_command():
     formatter = CommandFormatter(Shell())
     output = "a line of output " * 40
-    assert formatter.shorten(f"certmesh wrote {output}").endswith("…")
-    assert formatter.shorten(f"{output}; run certmesh cert renew wiki").endswith("renew wiki")
+    assert formatter.shorten_stored(f"certmesh wrote {output}").endswith("…")
+    assert formatter.shorten_stored(f"{output}; run certmesh cert renew wiki").endswith(
+        "renew wiki"
+    )

@@ -288,7 +288,7 @@ def test_doctor_names_restart_for_a_unit_that_cannot_reload(harness, paths):
     (finding,) = CHECKS["units"](Mock(paths=paths, membership=Mock(host="atlas")))
     assert finding.state == "warn"
     assert "redis" in finding.detail
-    assert "--restart" in finding.hint
+    assert "--restart" in str(finding.hint)
 
 
 def join_again(harness, paths, home, monkeypatch):

@@ -53,7 +53,7 @@ def test_futile_reloads_pause(home, monkeypatch, is_broken, installed, reloads, 
     for _ in range(6):
         maintainer._check(setup, MagicMock())
     report = maintainer._result
-    assert report.hint == openssh.ENABLE_HINT
+    assert report.hint == openssh.ENABLE_HINT.text
     assert report.hint not in report.fault
     assert (file.read_text().strip(), sshd.reload.call_count) == (installed, reloads)
     if ending == "enable":

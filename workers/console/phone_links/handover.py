@@ -11,6 +11,7 @@ from typing import get_args
 
 from broker.common.certfiles import certificate_formats as formats
 from broker.common.errors import ConflictError, NotFoundError, NotPrimaryError
+from broker.common.sentences import Command
 from broker.common.units import UnixSeconds
 from broker.wire.base import Ack
 from broker.wire.certificates import guests as wire
@@ -60,7 +61,7 @@ class Handover:
         if known and await has_dashboard_grant(broker, body.label):
             raise ConflictError(
                 f"{body.label} logs in to the dashboard, which a certificate from a link could not",
-                hint=f"certmesh dashboard grant {body.label} -o FILE.p12",
+                hint=Command(f"certmesh dashboard grant {body.label} -o FILE.p12"),
             )
         key = await asyncio.to_thread(formats.generate_key, body.key_type or _get_key_type(known))
         request = wire.IssueGuestCertificate(

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from aiohttp import web
 from msgspec.structs import replace
 
+from broker.common import sentences
 from broker.common.clock import wall_clock_s
 from broker.common.errors import BusyError, MeshError, NotFoundError, UnavailableError
 from broker.common.host.trust_page import build_plain_url
@@ -26,6 +27,7 @@ from broker.wire.certificates.phone_link import (
     LinkedRoot,
     PhoneLink,
 )
+from broker.wire.command_spans import pack
 from broker.wire.hosts.enrollment import CACertificatesAndCRLsReply, GetCACertificatesAndCRLs
 from workers.console.listen import start_http_server_on_port
 from workers.console.phone_links import site_links
@@ -186,11 +188,18 @@ async def _send_file(link: _Link, handover: Handover, request: HTTPRequest) -> H
             content = await handover.fetch_file()
         except MeshError as error:
             link.view = replace(
-                link.view, error="; ".join(filter(None, (error.detail, error.hint)))
+                link.view,
+                **pack(
+                    error=sentences.join(
+                        "; ", filter(None, (error.marked_detail, error.marked_hint))
+                    )
+                ),
             )
             raise
         sent_to = tuple(dict.fromkeys((*link.view.sent_to, request.caller.source)))[:ADDRESSES_MAX]
-        link.view = replace(_add_certificate(link.view, handover), sent_to=sent_to, error="")
+        link.view = replace(
+            _add_certificate(link.view, handover), sent_to=sent_to, **pack(error="")
+        )
     headers = {"Content-Disposition": f'attachment; filename="{link.view.label}.p12"'}
     return HTTPResponse(content, content_type="application/x-pkcs12", headers=headers)
 

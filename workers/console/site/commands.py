@@ -4,12 +4,16 @@ import os
 import re
 import shlex
 import shutil
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 from broker.common.display import health, hints
+from broker.common.sentences import Sentence, Wording
+from broker.wire import released_wording
 from broker.wire.certificates.deployments import Deployment
-from broker.wire.monitoring.problems import Action, HealthProblem
+from broker.wire.command_spans import pack
+from broker.wire.monitoring.problems import Action, HealthProblem, Problem, list_received
 from workers.console.site.jinja_filters import truncate_text
 
 _SYSTEM_UID_MAX = 999
@@ -51,24 +55,30 @@ class CommandFormatter:
         shell = self._get_shell(host)
         return f"{shell.prefix}certmesh {shell.options}{arguments}"
 
-    def adapt(self, text: str, host: str = "") -> str:
-        """Rewrite the commands in a text about `host`."""
-        return hints.adapt(text, self._get_shell(host))
+    def adapt(self, text: Wording, host: str = "") -> str:
+        """Format the commands in a text about `host`."""
+        return hints.adapt(text, self._get_shell(host)).text
 
-    def shorten(self, text: str, host: str = "") -> str:
+    def shorten(self, text: Wording, host: str = "") -> str:
         """Cut long text, such as a program's output, unless that could leave half a command."""
-        return self.adapt(text, host) if hints.find_commands(text) else truncate_text(text)
+        return self.adapt(text, host) if Sentence(text).commands else truncate_text(str(text))
+
+    def shorten_stored(self, text: str, host: str = "") -> str:
+        return self.shorten(released_wording.read_commands(text), host)
+
+    def list_warnings(self, problems: Sequence[Problem], warnings: Iterable[str]) -> list[str]:
+        return [self.shorten(one.marked_text) for one in list_received(problems, warnings)]
 
     def advise_problem(self, problem: HealthProblem) -> Advice:
         """Present a problem. That of an older node has no `action`, and so no copy button."""
         node = problem.node
         action = problem.action or Action()
         message = self.shorten(health.summarize(problem), node)
-        detail = self.adapt(problem.detail, node)
+        detail = self.adapt(problem.marked_detail, node)
         command = _COMMAND.fullmatch(action.command)
         host = action.host or self._host
         if command and node in {"", host}:  # a host gets no copy button for a command on another
-            note = f"{self.adapt(action.advice, node)}:" if action.advice else ""
+            note = f"{self.adapt(action.marked_advice, node)}:" if action.advice else ""
             return Advice(message, command["arguments"], host, note, detail)
         return Advice(message, note=self.adapt(health.format_remedy(problem), node), detail=detail)
 
@@ -77,7 +87,7 @@ class CommandFormatter:
 
     def advise(self, text: str, action: Action) -> Advice:
         """Present a message that is no health problem."""
-        return self.advise_problem(HealthProblem("", text, action=action))
+        return self.advise_problem(HealthProblem("", action=action, **pack(text=text)))
 
     def _get_shell(self, host: str) -> hints.Shell:
         return self._shell if host in {"", self._host} else self._shell._replace(options="")

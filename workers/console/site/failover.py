@@ -6,6 +6,7 @@ import shlex
 from msgspec.structs import replace
 
 from broker.common.errors import ForbiddenError, MeshError
+from broker.common.sentences import Command
 from broker.wire.base import Ack, Body, RedactedRepr
 from broker.wire.certificates.acme import ACMEEndpointsView, GetACMEEndpoints
 from broker.wire.cluster import failover
@@ -88,7 +89,7 @@ def _require_browser_key(form: AddStandbyForm, caller: SessionCaller) -> None:
     if not hmac.compare_digest(form.browser_key.encode(), caller.session.browser_key.encode()):
         raise ForbiddenError(
             "a standby can be added only from the browser that logged in, with JavaScript enabled",
-            hint=f"certmesh standby nominate {shlex.quote(form.host)}",
+            hint=Command(f"certmesh standby nominate {shlex.quote(form.host)}"),
         )
 
 

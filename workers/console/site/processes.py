@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from broker.common.display import vocabulary
 from broker.common.errors import NotFoundError
 from broker.common.runtime.paths import Paths
+from broker.common.sentences import Command
 from broker.common.units import UnixSeconds
 from broker.wire.monitoring.metrics import GetMetrics, Metric, MetricsView
 from broker.wire.node import ListWorkers, WorkersView, WorkerView
@@ -65,7 +66,9 @@ def build_process_detail_page_spec(
         all_tiles = await _fetch_process_tiles(broker, history)
         tile = next((candidate for candidate in all_tiles if candidate.name == name), None)
         if tile is None:
-            raise NotFoundError(f"this host has no process named {name}", hint="certmesh ps")
+            raise NotFoundError(
+                f"this host has no process named {name}", hint=Command("certmesh ps")
+            )
         return {"tile": tile, "log": await asyncio.to_thread(read_log_tail, paths.log, name)}
 
     return DashboardPageSpec(

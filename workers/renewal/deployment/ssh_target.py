@@ -42,7 +42,7 @@ class SSHTarget:
         self._endpoint = _choose_endpoint(server, daemon)
         self._is_served = False
         self._problem = ""
-        self.hint = openssh.ENABLE_HINT
+        self.hint = openssh.ENABLE_HINT.text
         self.serial = _read_serial(certificate)
         self.previous_serial = ""
         self.was_reloaded = False
@@ -62,7 +62,7 @@ class SSHTarget:
         daemon = self._daemon
         endpoint = self._endpoint
         if daemon is None or not sshd.answers(endpoint):
-            self.hint = f"check that it runs, then: {openssh.ENABLE_HINT}"
+            self.hint = f"check that it runs, then: {openssh.ENABLE_HINT.text}"
             return f"sshd does not answer on {endpoint}"
         # A reload would apply someone's unfinished edit, and a restart might not come back.
         files = sshd_usage.read_config(daemon)
@@ -75,7 +75,7 @@ class SSHTarget:
         try:
             sshd.reload(daemon)
         except MeshError as error:
-            self.hint = error.hint or openssh.ENABLE_HINT
+            self.hint = error.hint or openssh.ENABLE_HINT.text
             return f"{self._mismatch}: {error.detail}"
         return ""
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from types import MappingProxyType
 
 from broker.common.errors import ErrorCode, InternalError, MeshError
+from broker.wire.command_spans import pack
 from broker.wire.mesh_api import ProblemDocument
 from broker.wire.node import NodeEndpoint
 from broker.wire.reasons import Reason
@@ -119,8 +120,7 @@ def build_problem_document(
         title=error.code.value.replace("_", " "),
         status=http_error.status,
         code=error.code.value,
-        detail=error.detail[:1024],
-        hint=error.hint[:1024],
+        **pack(detail=error.marked_detail.cut(1024), hint=error.marked_hint.cut(1024)),
         request_id=request_id,
         primary=primary,
         retry_after_ms=max(0, error.retry_after_ms),

@@ -9,6 +9,7 @@ import msgspec
 
 from broker.common.errors import MalformedMessageError, UnavailableError
 from broker.common.runtime.paths import Paths
+from broker.common.sentences import Command
 from broker.wire.json_files import decode_json
 from broker.wire.node import Membership
 from workers.shared.certificates.listener_chain import get_tls_listener_chain_path
@@ -67,8 +68,8 @@ def translate_certificate_load_errors(material: TLSMaterial) -> Iterator[None]:
         reason = getattr(error, "reason", None) or error
         raise UnavailableError(
             f"the certificate in {material.directory} cannot be used: {reason}",
-            hint="an intact version is restored automatically; check `certmesh status` "
-            "if this persists",
+            hint=t"an intact version is restored automatically; check "
+            t"`{Command('certmesh status')}` if this persists",
         ) from None
 
 

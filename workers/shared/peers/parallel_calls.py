@@ -13,6 +13,7 @@ import msgspec
 from broker.common.clock import boottime_ms
 from broker.common.errors import NoMeshError, PeerUnreachableError
 from broker.common.runtime.paths import Paths
+from broker.common.sentences import Command
 from broker.wire.base import Body
 from broker.wire.node import Membership, NodeEndpoint
 from broker.wire.reasons import Reason
@@ -146,7 +147,10 @@ class ParallelPeerCaller[K: Hashable]:
     def _reload_membership_file(self, paths: Paths) -> Membership:
         membership = load_membership(paths)
         if membership is None:
-            raise NoMeshError("this host belongs to no mesh yet", hint="run `certmesh join`")
+            raise NoMeshError(
+                "this host belongs to no mesh yet",
+                hint=t"run `{Command('certmesh join')}`",
+            )
         if membership != self._membership:
             self._discard_sessions()
         self._membership = membership

@@ -29,6 +29,7 @@ from broker.common.certfiles.x509_fields import PARSE_ERRORS, compute_sha256_fin
 from broker.common.errors import MalformedMessageError, PinMismatchError
 from broker.common.host.remote_clock import NO_CHECK_TIME
 from broker.common.runtime.paths import Paths
+from broker.common.sentences import Command
 from broker.common.settings.advertised_addresses import split_host_and_port
 from broker.wire.base import Body
 from broker.wire.node import Membership, NodeEndpoint
@@ -190,7 +191,8 @@ class ClientCredentials:
         live = self._store.load_live_certificate()
         if live is None:
             raise NoClientCertificateError(
-                "this host has no usable certificate", hint="run `certmesh status` for details"
+                "this host has no usable certificate",
+                hint=t"run `{Command('certmesh status')}` for details",
             )
         context = create_pinned_root_tls_context(*self._roots)
         context.load_cert_chain(live.tls_listener_chain_path, live.key)

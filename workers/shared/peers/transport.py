@@ -17,6 +17,7 @@ from urllib3.util import Timeout
 
 from broker.common import errors
 from broker.common.clock import boottime_ms
+from broker.common.sentences import Command, Draft, Sentence
 from broker.wire import released_wording
 from broker.wire.mesh_api import ProblemDocument
 from broker.wire.node import NodeEndpoint
@@ -36,7 +37,7 @@ NOT_MODIFIED = 304
 CERTIFICATE_REJECTED = (
     "the CA did not accept this host's certificate: expired, revoked or from another mesh"
 )
-CERTIFICATE_REJECTED_HINT = "to check this host: certmesh doctor"
+CERTIFICATE_REJECTED_HINT = Sentence(t"to check this host: {Command('certmesh doctor')}")
 IDENTITY_MISMATCH = "answered, but not as the host it should be"
 HUNG_UP = "closed the connection without responding"
 _VALIDITY_ERRORS = (
@@ -76,7 +77,7 @@ class RedirectToPrimaryError(errors.NotPrimaryError):
     """The peer is not the primary. `primary` is the primary's endpoint, if the peer knows it."""
 
     def __init__(
-        self, detail: str, *, hint: str, primary: NodeEndpoint | None, reason: str = ""
+        self, detail: Draft, *, hint: Draft, primary: NodeEndpoint | None, reason: str = ""
     ) -> None:
         super().__init__(detail, hint=hint, reason=reason)
         self.primary = primary
@@ -255,7 +256,8 @@ def build_unreachable_error(attempts: Sequence[errors.FailedAttempt]) -> errors.
     error = errors.PeerUnreachableError(
         "; ".join(attempt.text for attempt in attempts) or "no address is known",
         reason=next((reason for reason in _DECISIVE_REASONS if reason in reasons), ""),
-        hint="on the other host: certmesh status; also check that its port is reachable",
+        hint=t"{Command('certmesh status', on='the other host')}; also check that its port is "
+        t"reachable",
     )
     error.attempts = tuple(attempts)
     return error
@@ -321,13 +323,13 @@ def parse_error_response(status: int, raw: bytes, retry_after: str = "") -> erro
     reason = problem.reason or released_wording.infer_reason(code, problem.detail, problem.hint)
     if code is errors.ErrorCode.NOT_PRIMARY:
         return RedirectToPrimaryError(
-            problem.detail, hint=problem.hint, primary=problem.primary, reason=reason
+            problem.marked_detail, hint=problem.marked_hint, primary=problem.primary, reason=reason
         )
     kind = errors.map_error_codes_to_classes().get(code, errors.InternalError)
     wait_ms = _parse_retry_after(retry_after) * 1000
     return kind(
-        problem.detail,
-        hint=problem.hint,
+        problem.marked_detail,
+        hint=problem.marked_hint,
         retry_after_ms=wait_ms,
         reason=reason,
         names=problem.names,

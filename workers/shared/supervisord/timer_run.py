@@ -38,7 +38,7 @@ from broker.wire.base import Reply, Request
 from broker.wire.cluster.signed_statements import SignedStatementGossip
 from broker.wire.hosts.roster import GetHeartbeatPlan, HeartbeatPlan
 from broker.wire.ids import Service
-from broker.wire.monitoring.problems import Problem, ProblemCode
+from broker.wire.monitoring.problems import Problem, ProblemCode, build_warning
 from broker.wire.node import GetStatus, StatusView
 from broker.wire.processes import timer
 from workers.shared.supervisord.child import run_in_process
@@ -61,7 +61,7 @@ SEARCH_INTERVAL_MS = 3_000
 PASSES_MAX = 8
 RETRY_DELAY_MS = 5_000
 """The passes must outlast a rolled-back primary's poll of its members, about 15 seconds."""
-STILL_DUE = "the certificate is due but was not renewed yet; run certmesh sync again in a minute"
+STILL_DUE = "the certificate is due but was not renewed yet; repeat this command in a minute"
 ENVIRONMENT = {
     "CERTMESH_HEARTBEAT_INTERVAL": "5s",  # sets the timeout, and a run gets few attempts
     "CERTMESH_LOG_FORMAT": "json",
@@ -312,7 +312,9 @@ class TimerMemberRun:
 
 def _build_problems(code: ProblemCode, errors: dict[str, str]) -> tuple[Problem, ...]:
     return tuple(
-        Problem(code, text[:TEXT_LENGTH_MAX], worker) for worker, text in errors.items() if text
+        build_warning(code, text[:TEXT_LENGTH_MAX], worker)
+        for worker, text in errors.items()
+        if text
     )
 
 

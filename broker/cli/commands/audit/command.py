@@ -108,7 +108,7 @@ def verify(ctx: CLIContext, *, export: Path | None) -> int:
     if contradicting:
         ctx.screen.line(f"fail  a different hash chain was recorded by {', '.join(contradicting)}")
         command = ctx.format_command("audit show")
-        ctx.screen.line(f"      entries were lost or replaced; look for audit.broken in {command}")
+        ctx.screen.line(t"      entries were lost or replaced; look for audit.broken in {command}")
     elif verdict.witnesses:
         ctx.screen.line(f"ok    confirmed by {format_count(verdict.witnesses, 'host')}")
     return Exit.OK if is_intact and not contradicting else Exit.FAILED

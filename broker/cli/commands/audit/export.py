@@ -24,6 +24,7 @@ from broker.common.display.audit_export import ExportedAuditEntry, encode_export
 from broker.common.display.formatting import format_rfc3339
 from broker.common.errors import MalformedMessageError, StorageError
 from broker.common.runtime.files import fsync_directory
+from broker.common.sentences import Command
 from broker.common.text import EncodingError, iter_numbered_decoded_lines
 from broker.wire.cluster.audit import AuditLogEntry
 
@@ -86,7 +87,7 @@ def _parse_entry(text: str, number: int) -> AuditLogEntry:
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ValueError) as error:
         raise MalformedMessageError(
             f"line {number} is not a valid audit log entry: {error}",
-            hint="use a file written by `certmesh audit export`",
+            hint=t"use a file written by `{Command('certmesh audit export')}`",
         ) from None
     if line.time != format_rfc3339(line.at):
         raise MalformedMessageError(

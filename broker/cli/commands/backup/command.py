@@ -30,6 +30,7 @@ from broker.common.clock import boottime_ms, wall_clock_s
 from broker.common.display.formatting import format_count, format_rfc3339, group_digits
 from broker.common.errors import BusyError, ConflictError, UnavailableError
 from broker.common.runtime.exit_codes import Exit
+from broker.common.sentences import Command, Sentence
 from broker.common.settings.loading import names_database
 from broker.wire.cluster.backup import (
     BackupListView,
@@ -155,7 +156,7 @@ def list_(ctx: CLIContext) -> None:
         return
     for entry in view.backups:
         if entry.is_copy:
-            ctx.screen.verbatim.line(f"copy: {entry.path}")
+            ctx.screen.line(f"copy: {entry.path}")
     if view.backups and view.next_at is None and all(entry.is_copy for entry in view.backups):
         return
     schedule = "no automatic backup is scheduled"
@@ -276,9 +277,9 @@ def restore(ctx: CLIContext, /, **args: Any) -> int:
     for address in find_nonlocal_listen_addresses(info.settings, options):
         ctx.screen.warn(
             ProblemCode.BACKUP_FOREIGN_ADDRESS,
-            f"{info.host} listened on {address}, which is not an address of this machine; use "
-            "--listen ADDRESS, or assign that address before running certmesh up. Once restored, "
-            f"you can instead replace it everywhere in {ctx.home / SETTINGS_FILE}",
+            t"{info.host} listened on {address}, which is not an address of this machine; use "
+            t"--listen ADDRESS, or assign that address before running {Command('certmesh up')}. "
+            t"Once restored, you can instead replace it everywhere in {ctx.home / SETTINGS_FILE}",
         )
     if args["dry_run"]:
         _print_backup_info(ctx, "backup-restore", info)
@@ -314,8 +315,9 @@ def _warn_of_unknown_origin(ctx: CLIContext, info: RestoreResult) -> None:
     if info.opened and info.origin == "unknown":
         ctx.screen.warn(
             ProblemCode.BACKUP_ORIGIN_UNKNOWN,
-            "the kit alone cannot prove that this backup is of your CA; to rule out a forgery, "
-            "add --pin with the root's sha256. On a host that you trust: certmesh ca show",
+            t"the kit alone cannot prove that this backup is of your CA; to rule out a forgery, "
+            t"add --pin with the root's sha256; "
+            t"{Command('certmesh ca show', on='a host that you trust')}",
         )
 
 
@@ -344,10 +346,12 @@ def _print_rehearsal(ctx: CLIContext, info: RestoreResult) -> None:
     )
     ctx.screen.line("start it, look at its records, and then end it:")
     for line in next_steps:
-        ctx.screen.line(f"  {line}")
+        ctx.screen.line(t"  {line}")
 
 
-def _print_json(ctx: CLIContext, command: str, info: RestoreResult, next_steps: list[str]) -> None:
+def _print_json(
+    ctx: CLIContext, command: str, info: RestoreResult, next_steps: list[Sentence]
+) -> None:
     payload = {name: value for name, value in to_json_value(info).items() if name != "settings"}
     ctx.screen.print_json(command, payload | {"next": next_steps})
 
@@ -383,9 +387,9 @@ def _print_backup_info(ctx: CLIContext, command: str, info: RestoreResult) -> No
         f"the old {info.host}"
     )
     if not info.unlocks:
-        screen.line("the CA is locked; after each start, run: certmesh ca unlock")
+        screen.line(t"the CA is locked; after each start, run: {Command('certmesh ca unlock')}")
     for line in next_steps:
-        screen.line(f"  {line}")
+        screen.line(t"  {line}")
     if names_database(info.settings):
         screen.line(
             "its ledger is now a file; when it is the primary, start each standby, and then:"
@@ -394,7 +398,7 @@ def _print_backup_info(ctx: CLIContext, command: str, info: RestoreResult) -> No
     if info.replacement:
         screen.line("to finish, once the node is up and your programs have their configuration:")
     for step in info.replacement:
-        screen.line(f"  {format_step(step)}")
+        screen.line(t"  {format_step(step)}")
 
 
 def _describe_backup_contents(info: RestoreResult) -> str:

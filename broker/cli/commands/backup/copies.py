@@ -8,6 +8,7 @@ from broker.cli.terminal.json_output import to_json_value
 from broker.common.clock import wall_clock_s
 from broker.common.display.backup_copies import describe_state
 from broker.common.duration import format_age
+from broker.common.sentences import Command, Sentence, Wording
 from broker.wire.cluster.backup_copies import (
     KEEPERS_MAX,
     BackupCopies,
@@ -15,10 +16,10 @@ from broker.wire.cluster.backup_copies import (
     SetBackupCopies,
 )
 
-MODES = {
+MODES: dict[str, Wording] = {
     "auto": "copies are on; the primary chooses up to two hosts to keep them",
     "hosts": "copies are on, for the hosts that you chose",
-    "off": "copies are off; to turn them on: certmesh backup copies auto",
+    "off": Sentence(t"copies are off; to turn them on: {Command('certmesh backup copies auto')}"),
 }
 ON_NOTE = "anyone who has both the recovery kit and the disk of such a host controls the CA"
 OFF_NOTE = (

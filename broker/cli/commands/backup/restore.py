@@ -26,11 +26,12 @@ from broker.common.errors import MeshError
 from broker.common.host.addresses import is_local_address
 from broker.common.runtime.files import ensure_private_directory, write_atomic
 from broker.common.runtime.paths import Paths, resolve_node_paths
+from broker.common.sentences import Command, Sentence
 from broker.common.settings.advertised_addresses import WILDCARD_ADDRESSES, split_host_and_port
 from broker.common.settings.loading import parse_settings
 from broker.wire.cluster.audit import AuditVerificationResult
 from broker.wire.cluster.backup import RestoreParams, RestoreResult
-from broker.wire.console_api import DrillCheckResult
+from broker.wire.console_api import DrillCheckResult, build_check
 
 BACKUP_GLOB = "*.cmbackup"
 MACHINE_PATH_SETTINGS = (("node", "data_dir"), ("node", "run_dir"))
@@ -64,7 +65,7 @@ def run_restore_drill(ctx: CLIContext, file: Path | None, kit: str) -> Iterator[
     file = file or _find_newest_backup(ctx)
     if file is None:
         hint = ctx.format_command("backup create")
-        yield DrillCheckResult("backup", "fail", "no backup found on this host", hint)
+        yield build_check("backup", "fail", "no backup found on this host", hint)
         return
     try:
         with create_temporary_node_home() as paths:
@@ -76,8 +77,11 @@ def run_restore_drill(ctx: CLIContext, file: Path | None, kit: str) -> Iterator[
                 return
             yield check_other_disks(ctx, file, info)
             if not kit:
-                hint = "add --kit-file PATH with the recovery kit that `certmesh init` printed"
-                yield DrillCheckResult(
+                hint = Sentence(
+                    t"add --kit-file PATH with the recovery kit that `{Command('certmesh init')}` "
+                    t"printed"
+                )
+                yield build_check(
                     "kit", "warn", "no recovery kit given, so the backup was not decrypted", hint
                 )
                 return
@@ -88,8 +92,8 @@ def run_restore_drill(ctx: CLIContext, file: Path | None, kit: str) -> Iterator[
                 f"decrypted the backup: {restored.rows} journal entries, "
                 f"{format_count(restored.members, 'host')}"
             )
-            yield DrillCheckResult("kit", "ok", detail)
-            yield DrillCheckResult(
+            yield build_check("kit", "ok", detail)
+            yield build_check(
                 "restored",
                 "ok",
                 f"{restored.host} of {restored.mesh_name}, in a temporary directory",
@@ -98,7 +102,7 @@ def run_restore_drill(ctx: CLIContext, file: Path | None, kit: str) -> Iterator[
             yield _build_ca_unlock_check_result(restored)
             yield _check_root_key(restored)
     except MeshError as error:
-        yield DrillCheckResult("restored", "fail", error.detail, error.hint)
+        yield build_check("restored", "fail", error.detail, error.marked_hint)
 
 
 def _find_newest_backup(ctx: CLIContext) -> Path | None:
@@ -113,11 +117,11 @@ def _check_backup_age(ctx: CLIContext, file: Path, info: RestoreResult) -> Drill
     every_s = ctx.settings.backup.every.s
     detail = f"{file.name}, created {format_age(info.created_at, now)}"
     if not info.signed:
-        return DrillCheckResult("backup", "warn", f"{detail}; unsigned because the CA was locked")
+        return build_check("backup", "warn", f"{detail}; unsigned because the CA was locked")
     if thresholds.is_backup_overdue(info.created_at, every_s, now):
         late = f"{detail}, but a backup is due every {format_duration(every_s)}"
-        return DrillCheckResult("backup", "warn", late, ctx.format_command("backup create"))
-    return DrillCheckResult("backup", "ok", f"{detail}; intact, with a valid CA signature")
+        return build_check("backup", "warn", late, ctx.format_command("backup create"))
+    return build_check("backup", "ok", f"{detail}; intact, with a valid CA signature")
 
 
 def _verify_journal(paths: Paths) -> DrillCheckResult:
@@ -127,25 +131,25 @@ def _verify_journal(paths: Paths) -> DrillCheckResult:
     )
     verdict = msgspec.json.decode(process.output, type=AuditVerificationResult)
     if verdict.first_bad is not None:
-        return DrillCheckResult("journal", "fail", verdict.detail)
-    return DrillCheckResult("journal", "ok", f"{verdict.rows} entries, hash chain verified")
+        return build_check("journal", "fail", verdict.detail)
+    return build_check("journal", "ok", f"{verdict.rows} entries, hash chain verified")
 
 
 def _build_ca_unlock_check_result(restored: RestoreResult) -> DrillCheckResult:
     """Return the drill result that says whether the restored CA needs a passphrase."""
     if restored.unlocks:
-        return DrillCheckResult("keys", "ok", "the restored CA unlocks automatically")
-    return DrillCheckResult("keys", "ok", "the restored CA can be unlocked with its passphrase")
+        return build_check("keys", "ok", "the restored CA unlocks automatically")
+    return build_check("keys", "ok", "the restored CA can be unlocked with its passphrase")
 
 
 def _check_root_key(restored: RestoreResult) -> DrillCheckResult:
     if restored.has_root_key:
-        return DrillCheckResult("root key", "ok", "in this backup")
-    hint = (
-        f"keep a backup of the host that created the CA, or run {root_key.SHARE_COMMAND} and "
-        "back up again"
+        return build_check("root key", "ok", "in this backup")
+    hint = Sentence(
+        t"keep a backup of the host that created the CA, or run {root_key.SHARE_COMMAND} and back "
+        t"up again"
     )
-    return DrillCheckResult("root key", "warn", f"not in this backup, and {root_key.NEED}", hint)
+    return build_check("root key", "warn", f"not in this backup, and {root_key.NEED}", hint)
 
 
 @contextmanager

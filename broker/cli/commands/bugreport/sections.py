@@ -104,8 +104,8 @@ def _render_doctor_findings_json(doctor: DoctorContext) -> str:
             {
                 "check": finding.name,
                 "state": finding.state,
-                "detail": finding.detail,
-                "hint": finding.hint,
+                "detail": str(finding.detail),
+                "hint": str(finding.hint),
             }
             for finding in findings
         ]

@@ -19,6 +19,7 @@ from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.prompt import ask_secret, read_secret_from_file_or_stdin, read_totp_code
 from broker.common.display.formatting import format_date, group_digits
 from broker.common.display.root_key import describe as describe_root_key
+from broker.common.sentences import Command, Sentence, Wording
 from broker.wire.authority.ca import (
     CAInfoView,
     GetCAInfo,
@@ -89,7 +90,7 @@ def _describe_signing_node(node: NodeView) -> str:
     return f"{_get_primary_host(node) or 'unknown'}{here}"
 
 
-def _build_ca_summary_rows(view: CAInfoView, node: NodeView) -> list[tuple[str, str]]:
+def _build_ca_summary_rows(view: CAInfoView, node: NodeView) -> list[tuple[str, Wording]]:
     slots = ", ".join(
         f"{_format_key_slot_label(slot)} (since {format_date(slot.created_at)})"
         for slot in view.slots
@@ -109,10 +110,13 @@ def _build_ca_summary_rows(view: CAInfoView, node: NodeView) -> list[tuple[str, 
     ]
 
 
-def _describe_cross_signature(view: CAInfoView) -> str:
+def _describe_cross_signature(view: CAInfoView) -> Wording:
     """Describe the cross-signature by an external root, which may still be pending."""
     if view.outside_until is None:
-        return f"pending: waiting for {view.outside_root} to sign the CSR (certmesh ca install)"
+        return Sentence(
+            t"pending: waiting for {view.outside_root} to sign the CSR "
+            t"({Command('certmesh ca install')})"
+        )
     return f"by {view.outside_root}, until {format_date(view.outside_until)}"
 
 
@@ -181,8 +185,8 @@ def renew(ctx: CLIContext, *, passphrase_file: str | None, kit_file: str | None)
     )
     if view.issuing_not_after >= view.root_not_after:
         ctx.screen.print_note(
-            "the root expires on the same date, so a renewal cannot extend it further; one year "
-            "before that, run: certmesh ca rollover start"
+            t"the root expires on the same date, so a renewal cannot extend it further; one year "
+            t"before that, run: {Command('certmesh ca rollover start')}"
         )
 
 

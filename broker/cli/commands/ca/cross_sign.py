@@ -16,6 +16,7 @@ from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.pki_input import read_cert_key_or_csr_file
 from broker.common.display.formatting import format_date
+from broker.common.sentences import Command
 from broker.wire.authority.ca import GetCAInfo, InstallCrossCertificate
 from broker.wire.authority.cross_sign_and_migrate import CrossSignParams, CrossSignResult
 from broker.wire.monitoring.problems import ProblemCode, list_received
@@ -54,7 +55,7 @@ def request(
         f"wrote {path}; run the first command where the root key is, then the second here:"
     )
     for line in commands:
-        ctx.screen.line(f"  {line}")
+        ctx.screen.line(t"  {line}")
 
 
 @click.command(cls=CommandWithGlobalOptions)
@@ -126,13 +127,13 @@ def install(
             "serverAuth (docs/reference/ca.md)",
         )
     for problem in list_received(view.problems, view.warnings):
-        ctx.screen.warn(problem.code, problem.text, problem.subject)
+        ctx.screen.warn(problem.code, problem.marked_text, problem.subject)
     if ctx.json:
         ctx.screen.print_json("ca-install", to_json_value(view))
         return
     until = format_date(view.outside_until) if view.outside_until is not None else "-"
     ctx.screen.line(f'devices that trust "{view.outside_root}" trust this mesh until {until}')
     ctx.screen.print_note(
-        "services use it after their next renewal; to renew now: certmesh cert renew; then repeat "
-        "that on the other hosts"
+        t"services use it after their next renewal; to renew now: "
+        t"{Command('certmesh cert renew')}; then repeat that on the other hosts"
     )

@@ -14,6 +14,7 @@ from broker.cli.user_files import expand_user_path, switch_to_user_who_can_repla
 from broker.common.certfiles.root_formats import RootFormat, encode_root_certificate
 from broker.common.errors import ConflictError, StorageError
 from broker.common.runtime.files import write_atomic
+from broker.common.sentences import Command
 from broker.wire.hosts.enrollment import CACertificatesAndCRLsReply
 from broker.wire.node import GetNode
 
@@ -97,8 +98,8 @@ def _encode_next_root_pem(trust: CACertificatesAndCRLsReply) -> str:
     if not trust.next_root:
         raise ConflictError(
             "this host does not know of a pending new root",
-            hint="after `certmesh ca rollover finish`, the new root is the current one: "
-            "certmesh ca export",
+            hint=t"after `{Command('certmesh ca rollover finish')}`, the new root is the current "
+            t"one: {Command('certmesh ca export')}",
         )
     return _encode_pem(trust.next_root, CERTIFICATE_LABEL)
 

@@ -18,6 +18,7 @@ from broker.cli.terminal.prompt import ask_secret, read_secret_from_file_or_stdi
 from broker.common.display.formatting import format_date
 from broker.common.errors import NameNotAllowedError
 from broker.common.runtime.exit_codes import Exit
+from broker.common.sentences import Sentence, Wording
 from broker.wire.authority.ca import CAInfoView, GetCAInfo
 from broker.wire.authority.key_slots import (
     AddKeySlot,
@@ -214,7 +215,7 @@ def _read_new_passphrase(ctx: CLIContext, source: str | None) -> str:
     return first
 
 
-def _build_slot_setup_instructions(ctx: CLIContext, answer: KeySlotChangeReply) -> list[str]:
+def _build_slot_setup_instructions(ctx: CLIContext, answer: KeySlotChangeReply) -> list[Wording]:
     """Return the manual steps that complete the setup of a new key slot."""
     match answer.slot_kind:
         case "totp":
@@ -222,7 +223,7 @@ def _build_slot_setup_instructions(ctx: CLIContext, answer: KeySlotChangeReply) 
                 f"authenticator   {answer.totp_uri}",
                 f"or type         {answer.totp_key}",
                 "this secret is shown only once; a TOTP slot does not protect against disk theft",
-                f"unlock          {ctx.format_command('ca unlock --code')}",
+                Sentence(t"unlock          {ctx.format_command('ca unlock --code')}"),
             ]
         case "systemd":
             credstore = "/etc/credstore.encrypted"
@@ -244,7 +245,7 @@ def _build_slot_setup_instructions(ctx: CLIContext, answer: KeySlotChangeReply) 
 
 def _print_key_slot_note(ctx: CLIContext, answer: KeySlotChangeReply) -> None:
     if answer.note:
-        ctx.screen.print_note(answer.note)
+        ctx.screen.print_note(answer.marked_note)
 
 
 def _describe_unlock_method(kind: str, peer: str) -> str:

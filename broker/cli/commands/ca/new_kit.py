@@ -12,15 +12,17 @@ from broker.cli.terminal.json_output import to_json_value
 from broker.cli.user_files import expand_user_path
 from broker.common.clock import wall_clock_s
 from broker.common.errors import MeshError
+from broker.common.sentences import Command, Sentence
 from broker.wire.authority.ca import GetCAInfo
 from broker.wire.authority.key_slots import KeySlotChangeReply
 from broker.wire.authority.recovery_kit import NewKitReply, ReplaceKit
+from broker.wire.command_spans import pack
 from broker.wire.monitoring.problems import ProblemCode
 from broker.wire.node import GetNode
 
-LEAK_NOTE = (
-    "the old kit still opens earlier backups and copies of a key holder's disk; if it has leaked, "
-    "also replace the CA: certmesh ca rollover start"
+LEAK_NOTE = Sentence(
+    t"the old kit still opens earlier backups and copies of a key holder's disk; if it has "
+    t"leaked, also replace the CA: {Command('certmesh ca rollover start')}"
 )
 
 
@@ -48,8 +50,8 @@ def replace(
         api.call(msgspec.structs.replace(request, new_kit=proposal.secret))
     except MeshError, KeyboardInterrupt:
         ctx.screen.print_note(
-            f"keep both kits until you have checked whether {proposal.kit_id} is the one in use: "
-            "certmesh ca show"
+            t"keep both kits until you have checked whether {proposal.kit_id} is the one in use: "
+            t"{Command('certmesh ca show')}"
         )
         raise
     _print_result(ctx, proposal, path)
@@ -59,7 +61,7 @@ def _hand_over(ctx: CLIContext, proposal: NewKitReply, path: str) -> None:
     api = ctx.create_api_client()
     ca = api.call(GetCAInfo())
     if proposal.root_key_note:
-        ctx.screen.warn(ProblemCode.KIT_LACKS_ROOT_KEY, proposal.root_key_note)
+        ctx.screen.warn(ProblemCode.KIT_LACKS_ROOT_KEY, proposal.marked_root_key_note)
         if ctx.is_interactive:
             ctx.confirm("Make the new kit now, and add the root key afterward?")
     if path:
@@ -82,7 +84,9 @@ def _hand_over(ctx: CLIContext, proposal: NewKitReply, path: str) -> None:
 
 def _print_result(ctx: CLIContext, kit: NewKitReply, path: str) -> None:
     if ctx.json:
-        fields = to_json_value(KeySlotChangeReply(kit.slot_id, "recovery", path, note=LEAK_NOTE))
+        fields = to_json_value(
+            KeySlotChangeReply(kit.slot_id, "recovery", path, **pack(note=LEAK_NOTE))
+        )
         ctx.screen.print_json_at_end("ca-slot-add", fields | {"changed": True})
     else:
         saved = f", which is in {path}" if path else ""

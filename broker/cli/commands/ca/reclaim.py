@@ -73,4 +73,4 @@ def _print_result(ctx: CLIContext, view: ReclaimView) -> None:
     if view.steps:
         ctx.screen.line("to give its services new certificates:")
     for step in view.steps:
-        ctx.screen.line(f"  {format_step(step)}")
+        ctx.screen.line(t"  {format_step(step)}")

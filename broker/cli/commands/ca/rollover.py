@@ -18,6 +18,7 @@ from broker.common.display.formatting import format_date, group_digits
 from broker.common.duration import Duration
 from broker.common.errors import MeshError
 from broker.common.runtime.exit_codes import Exit
+from broker.common.sentences import Command, Sentence, Wording
 from broker.common.text import abbreviate_list
 from broker.wire.authority.rollover import (
     AbortRollover,
@@ -123,9 +124,9 @@ def start(
     if started and not can_cross_sign:
         ctx.screen.warn(
             ProblemCode.CA_NOT_CROSS_SIGNED,
-            "the new root is not cross-signed, so clients that trust only the old root will reject "
-            "services after `finish`; to start over with --kit-file, or where the root key is: "
-            "certmesh ca rollover abort",
+            t"the new root is not cross-signed, so clients that trust only the old root will "
+            t"reject services after `finish`; to start over with --kit-file, or where the root "
+            t"key is: {Command('certmesh ca rollover abort')}",
         )
     return _print_rollover_status(ctx, started or api.call(GetRollover()), changed=bool(started))
 
@@ -173,7 +174,11 @@ def finish(ctx: CLIContext, *, dry_run: bool, force: bool) -> int:
     """
     api = ctx.create_api_client(STEP_TIMEOUT_MS)
     if not dry_run:
-        if ctx.is_interactive and not ctx.yes and (cut_off := api.call(GetRollover()).cut_off):
+        if (
+            ctx.is_interactive
+            and not ctx.yes
+            and (cut_off := api.call(GetRollover()).marked_cut_off)
+        ):
             ctx.screen.print_note(cut_off)
         ctx.confirm(
             "Switch to the new CA? All hosts will renew now, and unused invites will be revoked."
@@ -183,17 +188,18 @@ def finish(ctx: CLIContext, *, dry_run: bool, force: bool) -> int:
     if result is None:
         return Exit.OK
     if dry_run:
-        advice = "copy a new one to a safe place afterward"
+        advice: Wording = "copy a new one to a safe place afterward"
     elif ctx.settings.backup.every.ms:
         advice = "the CA hosts are creating new backups; copy one to a safe place"
     else:
-        advice = "create a new one: certmesh backup create"
+        advice = Sentence(t"create a new one: {Command('certmesh backup create')}")
     ctx.screen.print_note(
-        f"earlier backups restore the old CA, which will no longer be trusted; {advice}"
+        t"earlier backups restore the old CA, which will no longer be trusted; {advice}"
     )
     ctx.screen.print_note(
-        "ACME accounts carry over; if an EAB key may have been copied, check certmesh device show "
-        "DEVICE, and revoke unknown accounts: certmesh device revoke DEVICE --account ID"
+        t"ACME accounts carry over; if an EAB key may have been copied, check "
+        t"{Command('certmesh device show DEVICE')}, and revoke unknown accounts: "
+        t"{Command('certmesh device revoke DEVICE --account ID')}"
     )
     return Exit.OK
 
@@ -224,8 +230,8 @@ def _print_rollover_status(ctx: CLIContext, view: RolloverView, *, changed: bool
     return Exit.OK
 
 
-def _build_rollover_summary_rows(view: RolloverView) -> list[tuple[str, str]]:
-    rows = [
+def _build_rollover_summary_rows(view: RolloverView) -> list[tuple[str, Wording]]:
+    rows: list[tuple[str, Wording]] = [
         ("phase", f"{view.phase}: {PHASE_DESCRIPTIONS[view.phase]}"),
         ("sha256", group_digits(view.pin)),
     ]
@@ -246,9 +252,9 @@ def _build_rollover_summary_rows(view: RolloverView) -> list[tuple[str, str]]:
         if hosts:
             rows.append((label, abbreviate_list(hosts, MAX_HOSTS_SHOWN)))
     if view.outside:
-        rows.append(("elsewhere", view.outside))
+        rows.append(("elsewhere", view.marked_outside))
     if view.cut_off:
-        rows.append(("warning", view.cut_off))
+        rows.append(("warning", view.marked_cut_off))
     if view.ssh:
-        rows.append(("SSH", view.ssh))
-    return [*rows, ("", view.detail)] if view.detail else rows
+        rows.append(("SSH", view.marked_ssh))
+    return [*rows, ("", view.marked_detail)] if view.detail else rows

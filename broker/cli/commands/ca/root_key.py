@@ -13,6 +13,7 @@ from broker.cli.terminal.json_output import to_json_value
 from broker.cli.user_files import copy_if_unreadable_by_node_user
 from broker.common.display import root_key as text
 from broker.common.errors import MeshError
+from broker.common.sentences import Command, Sentence
 from broker.wire.authority import root_key as wire
 from broker.wire.authority.ca import GetCAInfo
 from broker.wire.authority.recovery_kit import SetRootKeyAccess
@@ -22,7 +23,9 @@ from broker.wire.reasons import Reason
 CHANGE_TIMEOUT_MS = 60_000
 """Allows for several key derivations on a slow board, plus a call to the peer for a peer slot."""
 
-BACKUP_NOTE = "copy a new backup off this host: certmesh backup create -o FILE"
+BACKUP_NOTE = Sentence(
+    t"copy a new backup off this host: {Command('certmesh backup create -o FILE')}"
+)
 
 kit_option = click.option(
     "--kit-file",

@@ -25,6 +25,7 @@ from broker.common.display.formatting import format_rfc3339, short_serial
 from broker.common.duration import Duration, format_due_in, format_time_left
 from broker.common.host import service_files
 from broker.common.runtime.exit_codes import Exit
+from broker.common.sentences import Sentence, Wording
 from broker.common.settings.sections import Settings
 from broker.common.text import abbreviate_list
 from broker.common.units import BACKDATE_S
@@ -33,6 +34,7 @@ from broker.wire.console_api import CertificateView
 from broker.wire.hosts.renewal import ForceRenewal
 from broker.wire.json_files import decode_json
 from broker.wire.node import GetNode, Membership
+from broker.wire.released_wording import read_commands
 
 CERTIFICATE_ROUTE = "/v1/certificate"
 PEM_FILE_NAMES = ("cert", "key", "chain", "fullchain", "combined")
@@ -127,7 +129,7 @@ def _describe_undeployed(held: certificates.Version | None) -> str:
     )
 
 
-def _build_summary_rows(view: CertificateView, now: int) -> list[tuple[str, str]]:
+def _build_summary_rows(view: CertificateView, now: int) -> list[tuple[str, Wording]]:
     until = "-" if view.not_after is None else format_rfc3339(view.not_after)
     return [
         ("host", view.host),
@@ -136,7 +138,10 @@ def _build_summary_rows(view: CertificateView, now: int) -> list[tuple[str, str]
         ("renews in", format_due_in(view.renew_at, now)),
         ("names", ", ".join(view.sans) or "-"),
         ("served", f"{view.served} {short_serial(view.served_serial)}"),
-        ("renewal", f"failing: {view.last_error}" if view.last_error else "ok"),
+        (
+            "renewal",
+            Sentence(t"failing: {read_commands(view.last_error)}") if view.last_error else "ok",
+        ),
         ("files", str(Path(next(iter(view.files.values()))).parent) if view.files else "-"),
     ]
 
@@ -187,7 +192,7 @@ def _note_services(ctx: CLIContext, host: str) -> None:
     if labels := files.list_labels():
         command = ctx.format_command(f"cert renew {labels[0] if len(labels) == 1 else 'SERVICE'}")
         ctx.screen.print_note(
-            f"services have their own certificates; to renew {abbreviate_list(labels)}: {command}"
+            t"services have their own certificates; to renew {abbreviate_list(labels)}: {command}"
         )
 
 
@@ -237,9 +242,9 @@ def _wait_for_renewal(ctx: CLIContext, api: APIClient, before: CertificateView) 
         if boottime_ms() > deadline:
             limit = f"within {timeout_ms / 1000:g} s"
             raise errors.DeadlineError(
-                f"{view.host} was not renewed {limit}: "
-                f"{view.last_error or 'no error reported yet'}",
-                hint=f"see what the renewal is waiting for: {ctx.format_command('ps')}",
+                t"{view.host} was not renewed {limit}: "
+                t"{read_commands(view.last_error) or 'no error reported yet'}",
+                hint=t"see what the renewal is waiting for: {ctx.format_command('ps')}",
             )
         sleeper.poll(POLL_INTERVAL_MS)
 
@@ -248,13 +253,15 @@ def _build_renewal_failed_error(
     ctx: CLIContext, view: CertificateView
 ) -> errors.RenewalFailedError:
     """Build the error for a failed renewal, with a hint on where to find details."""
-    hint = f"check the state of this host: {ctx.format_command('status')}"
+    hint = Sentence(t"check the state of this host: {ctx.format_command('status')}")
     if view.served in {"failed", "stale"}:
-        hint = (
-            "renewal is retried automatically; check the hook output: "
-            f"{ctx.format_command('hook log')}"
+        hint = Sentence(
+            t"renewal is retried automatically; check the hook output: "
+            t"{ctx.format_command('hook log')}"
         )
-    return errors.RenewalFailedError(f"{view.host} was not renewed: {view.last_error}", hint=hint)
+    return errors.RenewalFailedError(
+        t"{view.host} was not renewed: {read_commands(view.last_error)}", hint=hint
+    )
 
 
 @click.command(cls=CommandWithGlobalOptions)
@@ -382,7 +389,7 @@ def _read_certificate(source: str) -> certificates.LeafSummary:
             raise FileNotFoundError(source) from None
         raise errors.MalformedMessageError(error.message) from None
     except errors.FileRejectedError as error:
-        raise errors.MalformedMessageError(error.detail, hint=error.hint) from None
+        raise errors.MalformedMessageError(error.detail, hint=error.marked_hint) from None
 
 
 def _find_due_time(ctx: CLIContext, leaf: certificates.LeafSummary) -> int:
@@ -433,7 +440,7 @@ def get_live_certificate_dir(ctx: CLIContext) -> Path:
     except FileNotFoundError:
         raise errors.NoMeshError(
             f"the node in {paths.home} is not part of a mesh",
-            hint=f"{ctx.format_command('init NAME')} or {ctx.format_command('join INVITE')}",
+            hint=t"{ctx.format_command('init NAME')} or {ctx.format_command('join INVITE')}",
         ) from None
     except errors.MalformedMessageError as error:
         raise errors.MalformedMessageError(f"{paths.membership}: {error.detail}") from None
@@ -441,7 +448,7 @@ def get_live_certificate_dir(ctx: CLIContext) -> Path:
     if not path_checks.exists(live):
         raise errors.NoMeshError(
             f"{membership.host} has no certificate yet",
-            hint=f"run {ctx.format_command('up')}, then wait for the certificate",
+            hint=t"run {ctx.format_command('up')}, then wait for the certificate",
         )
     return live
 

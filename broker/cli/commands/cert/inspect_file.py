@@ -59,7 +59,7 @@ def inspect_file(ctx: CLIContext, *, file: str, password_file: str) -> int:
         }
         if index:
             ctx.screen.line()
-        ctx.screen.verbatim.print_label_value_pairs(row for row in rows.items() if row[1])
+        ctx.screen.print_label_value_pairs(row for row in rows.items() if row[1])
     return Exit.ATTENTION if any(item.problem for item in items) else Exit.OK
 
 

@@ -21,6 +21,7 @@ from broker.common.display import theft_text
 from broker.common.display.services import build_revocation_error
 from broker.common.duration import Duration
 from broker.common.errors import MeshError, StorageError
+from broker.common.sentences import Command
 from broker.wire.certificates import inventory
 from broker.wire.certificates.guests import get_service_name
 from broker.wire.hostname import is_dns_name
@@ -65,7 +66,9 @@ def revoke(
             )
         _reject_bare_service(ctx, target)
         hint = "give a certificate's file or serial; to revoke a device by name: "
-        raise StorageError(error.detail, hint=hint + "certmesh device revoke DEVICE") from None
+        raise StorageError(
+            error.detail, hint=hint + Command("certmesh device revoke DEVICE")
+        ) from None
     if len(target) < SERIAL_DIGITS_MIN and not der:
         _reject_bare_service(ctx, target)  # `db` is also a serial number
     if not der and not ctx.print_request:
@@ -123,7 +126,7 @@ def _reject_public_serial(ctx: CLIContext, serial: str) -> None:
     for one in service_grants.list_public(ctx.create_api_client()):
         if one.serial == serial:
             error = build_revocation_error(f"{one.name} on {one.host}")
-            error.hint += "; if the mesh did issue it, give its file instead of its serial"
+            error.marked_hint += "; if the mesh did issue it, give its file instead of its serial"
             raise error
 
 
@@ -192,7 +195,7 @@ def _print_revocation_follow_up_notes(
         ctx.screen.print_note("its key will never be certified again")
     for host in result.revoked_members:
         command = ctx.format_command(f"invite create {host}")
-        ctx.screen.print_note(f"to let {host} join again: {command}")
+        ctx.screen.print_note(t"to let {host} join again: {command}")
     if entry.kind == "guest" and entry.method == "acme":
         command = ctx.format_command(f"device revoke {entry.holder}")
-        ctx.screen.print_note(f"its ACME client can order another; to prevent that: {command}")
+        ctx.screen.print_note(t"its ACME client can order another; to prevent that: {command}")

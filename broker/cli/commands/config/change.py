@@ -18,9 +18,11 @@ from broker.cli.node.settings_change import (
 from broker.cli.node.settings_file import format_toml_value, parse_toml, read_settings_text
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.service import backup_directory
+from broker.cli.terminal.usage_error import UsageError
 from broker.common import path_checks
 from broker.common.errors import ConflictError, SettingsError
 from broker.common.host import openssh
+from broker.common.sentences import Command, Sentence
 from broker.common.settings import shared
 from broker.common.settings.loading import get_setting_types
 from broker.common.settings.notify_targets import redact_setting
@@ -107,11 +109,17 @@ def _get_setting_type(name: str) -> object:
     if name in types:
         return types[name]
     if name.partition(".")[0] == "hook":
-        raise click.UsageError("to change a hook, use certmesh hook add --replace or hook remove")
+        raise UsageError(
+            t"to change a hook, use {Command('certmesh hook add --replace')} or hook remove"
+        )
     similar = [known for known in types if known.endswith(f".{name}")]
     similar = similar or difflib.get_close_matches(name, types, cutoff=0.75)
-    advice = f"did you mean {' or '.join(similar)}?" if similar else "see certmesh config show"
-    raise click.UsageError(f'unknown setting "{name}"; {advice}')
+    advice = (
+        f"did you mean {' or '.join(similar)}?"
+        if similar
+        else Sentence(t"see {Command('certmesh config show')}")
+    )
+    raise UsageError(t'unknown setting "{name}"; {advice}')
 
 
 def _parse_value(name: str, text: str) -> object:
@@ -210,7 +218,8 @@ def _restart_unit(ctx: CLIContext) -> None:
     if locks_ca:
         unlock = ctx.format_command("ca unlock")
         ctx.screen.warn(
-            ProblemCode.CA_LOCKED, f"the CA is now locked; to issue certificates: {unlock}"
+            ProblemCode.CA_LOCKED,
+            t"the CA is now locked; to issue certificates: {unlock}",
         )
 
 
@@ -227,7 +236,7 @@ def _change_settings_and_print_result(
     prefix = "unchanged: " if not change.changed else "would change: " if dry_run else ""
     for name, value in shown.items():
         state = "is not set" if value is None else f"= {format_toml_value(value)}"
-        ctx.screen.verbatim.line(f"{prefix}{name} {state}")
+        ctx.screen.line(f"{prefix}{name} {state}")
     if not dry_run:
         _note_shared_settings(ctx, values)
     if not dry_run or change.reload is not None:
@@ -239,4 +248,4 @@ def _note_shared_settings(ctx: CLIContext, values: Mapping[str, object]) -> None
     for name, keys in shared.read_file(ctx.paths.data).items():
         for key in keys.keys() & {key for key, value in values.items() if value is None}:
             command = ctx.format_command(f"config unshare {name}")
-            ctx.screen.print_note(f"{key} has the mesh's value; to remove that too: {command}")
+            ctx.screen.print_note(t"{key} has the mesh's value; to remove that too: {command}")

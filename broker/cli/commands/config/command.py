@@ -85,7 +85,7 @@ def show(ctx: CLIContext, *, section: str, origin: bool, trial: tuple[str, ...])
         return
     for name, value, source in lines:
         assignment = f"{name} = {settings_file.format_toml_value(value)}"
-        ctx.screen.verbatim.line(
+        ctx.screen.line(
             f"{origins.get_origin_category(source):<11}  {assignment}" if origin else assignment
         )
 
@@ -210,7 +210,7 @@ def init_(ctx: CLIContext, *, dry_run: bool) -> None:
     if path_checks.exists(file) and not is_unchanged and not dry_run:
         raise ConflictError(
             f"{file} already exists and differs from the template",
-            hint=f"to print the template instead: {ctx.format_command('config init --dry-run')}",
+            hint=t"to print the template instead: {ctx.format_command('config init --dry-run')}",
         )
     if not dry_run:
         ensure_private_directory(file.parent)
@@ -224,7 +224,7 @@ def init_(ctx: CLIContext, *, dry_run: bool) -> None:
     elif is_unchanged:
         ctx.screen.line(f"{file} already exists and matches the template")
     else:
-        ctx.screen.line(f"wrote {file}; edit it, then run {ctx.format_command('config validate')}")
+        ctx.screen.line(t"wrote {file}; edit it, then run {ctx.format_command('config validate')}")
 
 
 @config.command()

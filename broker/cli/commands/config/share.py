@@ -8,6 +8,7 @@ from broker.cli.node import shared_files, shared_settings
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.json_output import to_json_value
 from broker.common.errors import ConflictError
+from broker.common.sentences import assign_host
 from broker.common.settings import shared
 from broker.wire.monitoring.sharing import FeatureChange
 
@@ -85,6 +86,7 @@ def _require_running_key_holder(ctx: CLIContext) -> tuple[str, ...]:
     if view is None:
         raise ConflictError(
             "shared settings can be changed only on a running key holder",
-            hint=f"run this on the primary or a standby, after {ctx.format_command('up')}",
+            hint=t"run this on the primary or a standby, after "
+            t"{assign_host('a key holder', ctx.format_command('up'))}",
         )
     return view.holders

@@ -38,6 +38,7 @@ from broker.common.display.formatting import format_rfc3339
 from broker.common.duration import Duration, format_due_in, format_duration_floor
 from broker.common.errors import ConflictError, MeshError, NotFoundError
 from broker.common.runtime.exit_codes import Exit
+from broker.common.sentences import Command
 from broker.wire.certificates.guests import (
     AuthorizeServiceCertificate,
     ChangeGuestNames,
@@ -51,7 +52,12 @@ from broker.wire.certificates.guests import (
     get_service_name,
 )
 from broker.wire.certificates.phone_link import CreatePhoneLinkBody
-from broker.wire.monitoring.problems import Problem, ProblemCode, list_received, list_texts
+from broker.wire.monitoring.problems import (
+    ProblemCode,
+    build_warning,
+    list_received,
+    list_texts,
+)
 from broker.wire.reasons import Reason
 
 OUTPUT_FORMATS: tuple[OutputFormat, ...] = get_args(OutputFormat)
@@ -263,7 +269,7 @@ def make(  # noqa: PLR0913 (one parameter per option)
         else certificate_formats.build_output_files(form, issued, key),
     )
     if not password.isascii():
-        java = Problem(ProblemCode.GUEST_PASSWORD_NOT_ASCII, JAVA_PASSWORD_WARNING)
+        java = build_warning(ProblemCode.GUEST_PASSWORD_NOT_ASCII, JAVA_PASSWORD_WARNING)
         problems = (*list_received(result.problems, result.warnings), java)
         result = replace(result, warnings=list_texts(problems), problems=problems)
     generated_password = password if form == "p12" and not password_file else ""
@@ -326,8 +332,8 @@ def _print_issued_certificate(
 
         reason = certificate_formats.explain_short_lifetime(result.issued)
         ctx.screen.print_note(
-            f"the validity is {format_duration_floor(missing_s)} shorter than requested "
-            f"because {reason}"
+            t"the validity is {format_duration_floor(missing_s)} shorter than requested because "
+            t"{reason}"
         )
 
 
@@ -343,14 +349,15 @@ def list_(ctx: CLIContext, *, revoked: bool) -> None:
         return
     if any(entry.host for entry in guests):
         command = ctx.format_command(f"cert list {'--revoked' if revoked else '--services'}")
-        ctx.screen.print_note(f"for services, see {command}")
+        ctx.screen.print_note(t"for services, see {command}")
     guests = [entry for entry in guests if not entry.host]
     if revoked:
         _print_revoked_guests(ctx, guests)
         return
     if not guests:
         ctx.screen.print_note(
-            "no active devices; to add one: certmesh device make NAME, or certmesh device sign"
+            t"no active devices; to add one: {Command('certmesh device make NAME')}, or "
+            t"{Command('certmesh device sign')}"
         )
         return
     now = wall_clock_s()

@@ -115,7 +115,7 @@ def invite(
         )
     if ctx.verbose:
         command = ctx.format_command(f"device revoke {invitation.label}")
-        ctx.screen.print_note(f"to revoke this key: {command}")
+        ctx.screen.print_note(t"to revoke this key: {command}")
     _report_if_acme_disabled(ctx, invitation.door.port)
     return finish()
 
@@ -147,5 +147,6 @@ def _report_if_acme_disabled(ctx: CLIContext, port: int) -> None:
     if not port:
         command = ctx.format_command("acme enable")
         ctx.screen.report(
-            ProblemCode.ACME_DISABLED, f"ACME is disabled on this host; to enable it: {command}"
+            ProblemCode.ACME_DISABLED,
+            t"ACME is disabled on this host; to enable it: {command}",
         )

@@ -9,10 +9,12 @@ import click
 from broker.cli import user_files
 from broker.cli.context import CLIContext
 from broker.cli.file_extensions import FORMATS, get_extension, require_format_fits
+from broker.cli.terminal.usage_error import UsageError
 from broker.common import path_checks
 from broker.common.certfiles.output_file import OutputFile, OutputFormat
 from broker.common.errors import ConflictError, StorageError
 from broker.common.runtime.files import create_and_fsync_file
+from broker.common.sentences import Command
 
 below_option = click.option(
     "--below",
@@ -60,9 +62,9 @@ def choose_output_files(
     extension = get_extension(output)
     is_pkcs12_name = FORMATS.get(extension) == ["p12"]
     if is_pkcs12_name and not has_key:
-        raise click.UsageError(
-            f"a {extension} file needs the private key, which a CSR does not include; use "
-            "-o FILE.pem, or certmesh device make"
+        raise UsageError(
+            t"a {extension} file needs the private key, which a CSR does not include; use -o "
+            t"FILE.pem, or {Command('certmesh device make')}"
         )
     chosen = form or _infer_format(extension, has_key=has_key)
     if chosen == "p7b" and has_key:
@@ -127,7 +129,7 @@ def write_certificate_output_files(paths: Sequence[Path], files: Sequence[Output
 def print_step_after_grant(ctx: CLIContext, service: str, host: str) -> None:
     """Never print a bare `cert add`, which would replace the options of an existing service."""
     ctx.screen.print_note(
-        f"if {host} has this service, on that host: certmesh cert renew {service}"
+        t"if {host} has this service, {Command(f'certmesh cert renew {service}', on='that host')}"
     )
     ctx.screen.print_note(
         f"otherwise, use `cert add {service}` there, with --backend, with --for, or with --to and "

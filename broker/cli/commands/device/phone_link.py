@@ -89,7 +89,7 @@ def _watch(ctx: CLIContext, api: APIClient, link: PhoneLink) -> PhoneLink:
             ctx.screen.line(f"sent to {address}{ending}")
         ctx.screen.report_all(one for one in link.problems if one not in before.problems)
         if link.error not in {"", before.error}:
-            ctx.screen.line(f"not sent: {link.error}")
+            ctx.screen.line(t"not sent: {link.marked_error}")
         sys.stdout.flush()
     return link
 
@@ -109,9 +109,9 @@ def _print_result(ctx: CLIContext, link: PhoneLink) -> int:
         print_opened_sites(ctx, link.label, link.sites)
         if link.earlier_until:
             ctx.screen.print_note(
-                "its earlier certificate stays valid; if that is on a phone that you no longer "
-                f"use, find its serial with {ctx.format_command(f'device show {link.label}')}, "
-                f"and run: {ctx.format_command('cert revoke SERIAL')}"
+                t"its earlier certificate stays valid; if that is on a phone that you no longer "
+                t"use, find its serial with {ctx.format_command(f'device show {link.label}')}, "
+                t"and run: {ctx.format_command('cert revoke SERIAL')}"
             )
         return Exit.OK
     effect = "keeps its earlier certificate" if link.earlier_until else "has no certificate yet"

@@ -9,11 +9,13 @@ from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.probe_option import probe_option
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout
+from broker.common import sentences
 from broker.common.clock import wall_clock_s
 from broker.common.display import vocabulary
 from broker.common.duration import format_age, format_due_in
 from broker.common.errors import ConflictError, DeadlineError, MeshError
 from broker.common.runtime.exit_codes import Exit
+from broker.common.sentences import Wording
 from broker.wire.certificates.guests import (
     PROBE_PROBLEMS,
     ChangeGuestProbes,
@@ -83,7 +85,7 @@ def _run_guest_probes_and_wait(ctx: CLIContext, label: str) -> GuestView:
     if (view := poll_until_result_or_timeout(fetch_guest_if_probes_finished, timeout_ms)) is None:
         raise DeadlineError(
             "the check has not finished yet",
-            hint=f"see whether the validator is running: {ctx.format_command('ps')}",
+            hint=t"see whether the validator is running: {ctx.format_command('ps')}",
         )
     return view
 
@@ -121,21 +123,23 @@ def add_or_suggest_probes(
         except MeshError as error:
             ctx.screen.warn(
                 ProblemCode.GUEST_PROBE_FAILED,
-                "; ".join(filter(None, (f"--probe failed: {error.detail}", error.hint))),
+                sentences.join(
+                    "; ", filter(None, (f"--probe failed: {error.detail}", error.marked_hint))
+                ),
                 label,
             )
             return Exit.ATTENTION
     if ctx.json or not served:
         return Exit.OK
     if served == "unverified" and not targets:
-        command = _format_add_command(ctx, label, names)
-        ctx.screen.print_note(f"to have the CA verify what it serves: {command}")
+        command: Wording = _format_add_command(ctx, label, names)
+        ctx.screen.print_note(t"to have the CA verify what it serves: {command}")
     else:
         command = ctx.format_command(f"device probe {label}")
-        ctx.screen.print_note(f"once it is installed, verify it: {command}")
+        ctx.screen.print_note(t"once it is installed, verify it: {command}")
     return Exit.OK
 
 
-def _format_add_command(ctx: CLIContext, label: str, names: Sequence[str]) -> str:
+def _format_add_command(ctx: CLIContext, label: str, names: Sequence[str]) -> Wording:
     host = next(filter(is_dns_name, names), "HOST")
     return ctx.format_command(f"device probe {label} --add tcp://{host}:443")

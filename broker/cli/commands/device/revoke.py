@@ -14,8 +14,10 @@ from broker.cli.options import (
 from broker.cli.revocation import enforcement
 from broker.cli.revocation import options as revoking
 from broker.cli.terminal.json_output import to_json_value
+from broker.cli.terminal.usage_error import UsageError
 from broker.common.duration import Duration
 from broker.common.errors import NotFoundError
+from broker.common.sentences import Command
 from broker.wire.certificates.guests import (
     GetGuest,
     GuestView,
@@ -168,7 +170,7 @@ def _revoke_known(ctx: CLIContext, request: RevokeGuest) -> bool:
         ctx.screen.line(f"revoked {target}")
         if account:
             command = ctx.format_command(f"device revoke {label}")
-            ctx.screen.print_note(f"its EAB key can still register accounts; to end it: {command}")
+            ctx.screen.print_note(t"its EAB key can still register accounts; to end it: {command}")
     if not serial:
         enforcement.note_lost_certificates(ctx, view.restored_at)
     return result is not None
@@ -177,5 +179,7 @@ def _revoke_known(ctx: CLIContext, request: RevokeGuest) -> bool:
 def _parse_hex(text: str, option: str) -> str:
     digits = text.lower().replace(":", "")
     if text and not re.fullmatch(r"[0-9a-f]{1,128}", digits):
-        raise click.UsageError(f"{option} takes hex digits, as shown by `certmesh device show`")
+        raise UsageError(
+            t"{option} takes hex digits, as shown by `{Command('certmesh device show')}`"
+        )
     return digits

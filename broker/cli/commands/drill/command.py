@@ -36,7 +36,7 @@ from broker.wire.cluster.failover import (
     RecordDrillResult,
     StandbyListView,
 )
-from broker.wire.console_api import DrillCheckResult, DrillReport
+from broker.wire.console_api import DrillCheckResult, DrillReport, build_check
 from broker.wire.node import GetNode, StatusView
 
 
@@ -87,7 +87,7 @@ def _check_sign_in(status: StatusView) -> Iterator[DrillCheckResult]:
     """Warn if people cannot sign in through some key holder, which may be the one that is left."""
     for problem in status.problems:
         if problem.code.startswith("login."):
-            yield DrillCheckResult("sign-in", "warn", problem.text, problem.remedy)
+            yield build_check("sign-in", "warn", problem.marked_text, problem.marked_remedy)
 
 
 @drill.command()
@@ -113,17 +113,15 @@ def _check_members_outlast_ca_outage(ctx: CLIContext) -> DrillCheckResult:
     try:
         outage = ctx.create_api_client().get("/v1/status?limit=1", StatusView).outage
     except MeshError as error:
-        return DrillCheckResult("continuity", "skip", error.detail, error.hint)
+        return build_check("continuity", "skip", error.detail, error.marked_hint)
     if outage is None:
-        return DrillCheckResult(
-            "continuity", "skip", "this information is available only on a CA host"
-        )
+        return build_check("continuity", "skip", "this information is available only on a CA host")
     remaining = format_duration(max(0, (outage.survives_until or 0) - wall_clock_s()))
     weakest = outage.deployment or outage.weakest
     first = f"the {outage.ends_first} of {weakest}" if weakest else "nothing"
     detail = f"{first} expires first, in {remaining} (budget {format_duration(outage.budget_s)})"
-    hint = outage.advice or ctx.format_command("host list --sort expiry")
-    return DrillCheckResult("continuity", "ok" if outage.met else "warn", detail, hint)
+    hint = outage.marked_advice or ctx.format_command("host list --sort expiry")
+    return build_check("continuity", "ok" if outage.met else "warn", detail, hint)
 
 
 @drill.command()
@@ -192,10 +190,10 @@ def _forecast_failover(
         view = api.call(ListStandbys())
         status = api.get("/v1/status?limit=1", StatusView)
     except MeshError as error:
-        return None, (DrillCheckResult("succession", "fail", error.detail, error.hint),)
+        return None, (build_check("succession", "fail", error.detail, error.marked_hint),)
     if status.takeover is None or status.takeover.succession is None:
         detail = "the broker gives no forecast; it may still be running an older release"
-        return None, (DrillCheckResult("succession", "fail", detail, ctx.format_command("up")),)
+        return None, (build_check("succession", "fail", detail, ctx.format_command("up")),)
     forecast = FailoverForecast(
         view,
         report,
@@ -226,11 +224,11 @@ def _check_standby_ports(ctx: CLIContext, view: StandbyListView) -> Iterator[Dri
             port = split_host_and_port(get_value(ctx.settings, feature.listener))[1]
             name = f"{feature.name} on {holder.host}"
             if any(accepts_tcp_connections(join_host_port(a, port)) for a in holder.addresses):
-                yield DrillCheckResult(name, "ok", f"port {port} accepts connections")
+                yield build_check(name, "ok", f"port {port} accepts connections")
             else:
                 detail = f"port {port} is unreachable from here, so {feature.title} may be lost"
                 hint = f"open TCP port {port} in the firewall of {holder.host}"
-                yield DrillCheckResult(name, "warn", detail, hint)
+                yield build_check(name, "warn", detail, hint)
 
 
 def _summarize_primary_loss_drill(
@@ -276,7 +274,7 @@ def require_mesh_membership(ctx: CLIContext) -> None:
     if not path_checks.exists(ctx.paths.membership):
         raise NoMeshError(
             f"the node in {ctx.home} is not part of a mesh",
-            hint=f"{ctx.format_command('init NAME')} or {ctx.format_command('join INVITE')}",
+            hint=t"{ctx.format_command('init NAME')} or {ctx.format_command('join INVITE')}",
         )
 
 

@@ -140,7 +140,7 @@ def show(ctx: CLIContext, *, host: str) -> None:
         ],
     )
     for line in replacement.describe_host(view):
-        ctx.screen.verbatim.line(line)
+        ctx.screen.line(line)
 
 
 @member.command()
@@ -208,15 +208,15 @@ def revoke(
     for fingerprint in answer.unproven_ssh_keys:
         command = ctx.format_command(f"ssh revoke --host --key {fingerprint}")
         ctx.screen.print_note(
-            f"an SSH host key is not revoked, because {answer.host} never proved that it is its "
-            f"own; if no other host uses it: {command}"
+            t"an SSH host key is not revoked, because {answer.host} never proved that it is its "
+            t"own; if no other host uses it: {command}"
         )
     _report_open_invite(ctx, answer)
     if answer.restored_at is not None:
         ctx.screen.print_note(
-            f"the CA was restored or rolled back on {format_rfc3339(answer.restored_at)[:10]}; a "
-            "certificate that it lost then is not on the CRL until you run: "
-            f"{ctx.format_command('cert revoke FILE')}"
+            t"the CA was restored or rolled back on {format_rfc3339(answer.restored_at)[:10]}; a "
+            t"certificate that it lost then is not on the CRL until you run: "
+            t"{ctx.format_command('cert revoke FILE')}"
         )
     _report_ca_key(ctx, answer)
     _report_alert_secrets(ctx, answer)
@@ -288,7 +288,7 @@ def _note_services(ctx: CLIContext, host: str) -> None:
 def _report_open_invite(ctx: CLIContext, answer: RevocationAnswer) -> None:
     if answer.open_invite_id:
         problem = revocation_report.describe_open_invite(answer, ctx.format_command)
-        ctx.screen.report(problem.code, problem.text, problem.subject)
+        ctx.screen.report(problem.code, problem.marked_text, problem.subject)
 
 
 @member.command()

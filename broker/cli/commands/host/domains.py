@@ -62,6 +62,6 @@ def print_withdrawals(ctx: CLIContext, request: ChangeMemberDomains, result: Mem
         ctx.screen.line(f"{result.host} {verb} names below {one.domain}")
         if one.names:
             command = ctx.format_command(f"cert revoke SERVICE@{result.host}")
-            ctx.screen.line(f"it keeps {', '.join(one.names)}; to end a service: {command}")
+            ctx.screen.line(t"it keeps {', '.join(one.names)}; to end a service: {command}")
     if request.remove_below and not result.withdrawn:
         ctx.screen.print_note(f"{result.host} had no grant of {', '.join(request.remove_below)}")

@@ -27,11 +27,11 @@ def note_what_rejoining_ends(ctx: CLIContext, invite: CreateInviteBody) -> None:
     except MeshError as error:
         show = ctx.format_command(f"host show {invite.host}")
         ctx.screen.print_note(
-            f"cannot list the services that rejoining ends ({error.detail}); first run: {show}"
+            t"cannot list the services that rejoining ends ({error.detail}); first run: {show}"
         )
         return
     for line in _format_replacement(view):
-        ctx.screen.verbatim.print_note(line)
+        ctx.screen.print_note(line)
 
 
 def describe_host(view: MemberView) -> Iterator[str]:
@@ -56,4 +56,4 @@ def _format_steps(title: str, steps: Sequence[ReplacementStep]) -> Iterator[str]
         if chosen := [step for step in steps if step.place == place]:
             yield heading
         for step in chosen:
-            yield f"  {format_step(step)}"
+            yield f"  {format_step(step).text}"  # not for this shell, but the new host's

@@ -7,8 +7,10 @@ from broker.cli.terminal.output import Screen
 from broker.common.display import vocabulary
 from broker.common.display.formatting import format_rfc3339, short_serial
 from broker.common.duration import format_age, format_due_in, format_duration, format_time_left
+from broker.common.sentences import Sentence, Wording
 from broker.wire.hosts.roster import MembersView
 from broker.wire.node import MemberListEntry
+from broker.wire.released_wording import read_commands
 
 HEADINGS = ("HOST", "ROLE", "STATE", "CERTIFICATE", "RENEWS", "IN USE", "SEEN")
 PAGE_SIZE = 500
@@ -90,7 +92,7 @@ def _format_expiry(member: MemberListEntry, now: int) -> str:
     return f"{remaining}, {member.ends_first} {format_time_left(member.survives_until, now)}"
 
 
-def build_member_detail_rows(member: MemberListEntry, now: int) -> list[tuple[str, str]]:
+def build_member_detail_rows(member: MemberListEntry, now: int) -> list[tuple[str, Wording]]:
     """Return the (label, value) rows for `host show`."""
     return [
         ("host", member.host),
@@ -104,7 +106,10 @@ def build_member_detail_rows(member: MemberListEntry, now: int) -> list[tuple[st
         ("certificate", _format_cert_deployment_state(member)),
         ("reported", _describe_served_certificate(member, now)),
         ("validity", _describe_ca_outage_tolerance(member, now)),
-        ("renewal", f"failing: {member.last_error}" if member.last_error else "ok"),
+        (
+            "renewal",
+            Sentence(t"failing: {read_commands(member.last_error)}") if member.last_error else "ok",
+        ),
     ]
 
 

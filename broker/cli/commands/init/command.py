@@ -48,11 +48,12 @@ from broker.cli.terminal.arguments import HOST
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.prompt import ask_text, read_secret_from_file_or_stdin
 from broker.cli.user_files import check_new_file_can_be_created
-from broker.common import path_checks
+from broker.common import path_checks, sentences
 from broker.common.clock import wall_clock_s
 from broker.common.display.wordlist import generate_passphrase
 from broker.common.errors import MeshError, MeshExistsError
 from broker.common.runtime.exit_codes import Exit
+from broker.common.sentences import Sentence
 from broker.wire.authority.ca import CreateMeshParams, CreateMeshResult, MeshOptions
 from broker.wire.authority.profiles import PROFILE_ALIASES, PROFILES, ProfileDefaults
 from broker.wire.base import Body
@@ -210,9 +211,12 @@ def init(ctx: CLIContext, /, **options: Any) -> int:
     warn_if_named_localhost(
         ctx,
         home.settings.node.name,
-        "a key holder cannot be renamed, so before other hosts join, run "
-        f"{ctx.format_command('ca destroy')} and {ctx.format_command('config unset node.name')}, "
-        "then repeat this with --node-name NAME",
+        Sentence(
+            t"a key holder cannot be renamed, so before other hosts join, run "
+            t"{ctx.format_command('ca destroy')} and "
+            t"{ctx.format_command('config unset node.name')}, then repeat this with --node-name "
+            t"NAME"
+        ),
     )
     if options["qr"]:
         report.print_totp_qr(ctx, created)
@@ -297,7 +301,7 @@ def _require_existing_policy_matches(ctx: CLIContext, options: dict[str, Any]) -
     if commands := profiles.list_commands_to_match(mesh, options):
         raise MeshExistsError(
             "the mesh already exists, and differs from these options; nothing was changed",
-            hint="to apply them: " + "; ".join(map(ctx.format_command, commands)),
+            hint="to apply them: " + sentences.join("; ", map(ctx.format_command, commands)),
         )
 
 
@@ -331,7 +335,7 @@ def _report_mesh_already_exists(ctx: CLIContext, membership: Membership) -> None
         ctx.screen.print_json("init", payload | {"changed": False})
         return
     ctx.screen.line(f'mesh "{membership.mesh_name}" already exists; this host is {membership.host}')
-    ctx.screen.print_note(f"nothing was changed; next: {ctx.format_command('up')}")
+    ctx.screen.print_note(t"nothing was changed; next: {ctx.format_command('up')}")
 
 
 def _try_write_recovery_kit(ctx: CLIContext, kit: Path, created: CreateMeshResult) -> bool:

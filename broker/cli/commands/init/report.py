@@ -12,10 +12,11 @@ from broker.cli.context import OPERATOR_VARIABLE, CLIContext
 from broker.cli.terminal.json_output import to_json_value
 from broker.common.display.example_domain import choose_example_domain
 from broker.common.display.formatting import group_digits
+from broker.common.sentences import Sentence, Wording
 from broker.wire.authority.ca import CreateMeshResult
 from broker.wire.authority.profiles import ProfileDefaults
 
-Rows = Iterator[tuple[str, str]]
+Rows = Iterator[tuple[str, Wording]]
 
 ROOT_RISK = "whoever unlocks its key can impersonate any website to the devices that trust it"
 
@@ -55,7 +56,7 @@ class NewMesh(msgspec.Struct, frozen=True):
         if secrets := list(self._iter_secret_rows()):
             screen.line()
             screen.line("write this down now: it is shown only once")
-            screen.verbatim.print_label_value_pairs(secrets)
+            screen.print_label_value_pairs(secrets)
 
     def _print_json(self, ctx: CLIContext) -> None:
         payload = to_json_value(self.created) | asdict(self.profile)
@@ -72,9 +73,9 @@ class NewMesh(msgspec.Struct, frozen=True):
             steps.insert(0, (export, "set an operator name for the audit log"))
         ctx.screen.line("next")
         for command, remark in steps:
-            ctx.screen.line(f"  {command}   ({remark})" if remark else f"  {command}")
+            ctx.screen.line(t"  {command}   ({remark})" if remark else t"  {command}")
 
-    def _iter_steps(self, ctx: CLIContext) -> Rows:
+    def _iter_steps(self, ctx: CLIContext) -> Iterator[tuple[Wording, str]]:
         """Yield each command with a remark, which may be empty."""
         created = self.created
         if not self.will_start:
@@ -108,18 +109,24 @@ class NewMesh(msgspec.Struct, frozen=True):
             yield "host names", f"HOST.{created.host_domain}"
         elif ctx.verbose:
             command = ctx.format_command("ca policy set host_domain=DOMAIN")
-            yield "host names", f"HOST.{created.domain}; to add a domain: {command}"
+            yield "host names", Sentence(t"HOST.{created.domain}; to add a domain: {command}")
         yield "may sign", ", ".join(created.permitted_names)
         yield "", ", ".join(created.permitted_networks) or "no IP addresses"
         if self.is_root_constrained:
             cost = "permitting more requires a new root on every device"
             yield "", f"the root has the same limits: {cost}"
         elif ctx.verbose:
-            yield "", f"to permit more: {ctx.format_command('ca reissue --domain DOMAIN')}"
+            yield (
+                "",
+                Sentence(t"to permit more: {ctx.format_command('ca reissue --domain DOMAIN')}"),
+            )
         if self.shows_unlimited_root:
             destroy = ctx.format_command("ca destroy")
             yield "root", f"unlimited: {ROOT_RISK}"
-            yield "", f"to limit it, run {destroy} now, and repeat this with --constrain-root"
+            yield (
+                "",
+                Sentence(t"to limit it, run {destroy} now, and repeat this with --constrain-root"),
+            )
 
     def _iter_secret_rows(self) -> Rows:
         if self.shows_profile:

@@ -42,6 +42,7 @@ from broker.cli.service.control import reject_accidental_user_node
 from broker.cli.ssh import guard
 from broker.cli.terminal import prompt, user_input
 from broker.cli.terminal.polling import poll_until_result_or_timeout
+from broker.cli.terminal.usage_error import UsageError
 from broker.common import errors, path_checks
 from broker.common.clock import boottime_ms
 from broker.common.display import rejoin_hint
@@ -49,6 +50,7 @@ from broker.common.display.formatting import format_count, format_rfc3339, group
 from broker.common.duration import Duration
 from broker.common.host.addresses import detect_addresses
 from broker.common.runtime.exit_codes import Exit
+from broker.common.sentences import Command, Sentence
 from broker.common.settings.advertised_addresses import filter_ip_literals
 from broker.common.text import EncodingError, iter_numbered_decoded_lines, remove_whitespace
 from broker.wire.hosts.invite import (
@@ -293,7 +295,7 @@ def _find_existing_membership(
     if membership is None:
         raise errors.InviteUsedError(
             f"this invite was already used when {current.host} joined; nothing was changed",
-            hint=f"on the primary: certmesh invite create {current.host} --rejoin",
+            hint=Command(f"certmesh invite create {current.host} --rejoin", on="the primary"),
         )
     return membership
 
@@ -303,9 +305,9 @@ def _warn_if_membership_is_unverified(ctx: CLIContext) -> None:
         start = ctx.format_command("sync" if path_checks.exists(ctx.paths.timer) else "up")
         ctx.screen.warn(
             ProblemCode.NODE_MEMBERSHIP_UNVERIFIED,
-            "this node is not running, so join did not check whether it was revoked; to find out: "
-            f"{start}, then {ctx.format_command('status')}; to join again with a new invite, add "
-            "--again",
+            t"this node is not running, so join did not check whether it was revoked; to find "
+            t"out: {start}, then {ctx.format_command('status')}; to join again with a new invite, "
+            t"add --again",
         )
 
 
@@ -346,8 +348,9 @@ def _confirm_and_leave_current_mesh(ctx: CLIContext, host: str, checked: EnrollM
 def _build_join_params(ctx: CLIContext, options: Mapping[str, Any]) -> tuple[dict[str, Any], str]:
     """Return the parameters for the enroll subprocess and the invite's host name, if any."""
     if idempotency.is_blank_invite(options["invite"]):
-        raise click.UsageError(
-            "the invite is empty; check the output of `certmesh invite create` for the reason"
+        raise UsageError(
+            t"the invite is empty; check the output of `{Command('certmesh invite create')}` for "
+            t"the reason"
         )
     if bool(options["invite"]) == bool(options["url"]):
         raise click.UsageError("specify either an INVITE, or --url with a TOTP code")
@@ -366,7 +369,7 @@ def _require_pin_matches_invite(pin: str, ticket: InviteTicket) -> None:
     if pin and normalize_ca_fingerprint(pin) != ticket.pin:
         raise errors.PinMismatchError(
             "--pin does not match the CA fingerprint in the invite; nothing was sent",
-            hint="to check the fingerprint, on the CA: certmesh ca show",
+            hint=t"to check the fingerprint, {Command('certmesh ca show', on='the CA')}",
         )
 
 
@@ -399,9 +402,10 @@ def _find_invite(file: BinaryIO) -> InviteTicket | None:
             with contextlib.suppress(errors.InviteMalformedError):
                 return decode_invite(text)
             if len(text) > PASTED_LENGTH_MAX or number >= PASTED_LINES_MAX:
-                raise click.UsageError(
-                    f"found no invite in the first {format_count(number, 'line')} of standard "
-                    "input; pass only the cm1:... line that `certmesh invite create` printed"
+                raise UsageError(
+                    t"found no invite in the first {format_count(number, 'line')} of standard "
+                    t"input; pass only the cm1:... line that "
+                    t"`{Command('certmesh invite create')}` printed"
                 )
     except EncodingError as error:
         raise click.UsageError(f"standard input: {error}") from None
@@ -413,8 +417,8 @@ def normalize_ca_fingerprint(text: str) -> str:
     compact = remove_whitespace(text).lower().removeprefix("sha256")
     digits = compact.translate(dict.fromkeys(map(ord, ":-=")))
     if text and (len(digits) != PIN_DIGITS or set(digits) - set("0123456789abcdef")):
-        raise click.UsageError(
-            f"--pin must be the {PIN_DIGITS} hex digits shown by `certmesh ca show`"
+        raise UsageError(
+            t"--pin must be the {PIN_DIGITS} hex digits shown by `{Command('certmesh ca show')}`"
         )
     return digits
 
@@ -451,7 +455,7 @@ def _confirm_fingerprint(ctx: CLIContext, home: NodeHome, params: Mapping[str, A
             ).to_exception()
         if message.get("kind") == "fingerprint":
             ctx.screen.print_note(f"CA  sha256 {group_digits(str(message['pin']))}")
-            ctx.screen.print_note("to compare, on the CA: certmesh ca show")
+            ctx.screen.print_note(t"to compare, {Command('certmesh ca show', on='the CA')}")
             if prompt.ask_yes_no(ctx, "Do the fingerprints match?"):
                 return str(message["pin"])
             raise errors.PinMismatchError("the CA fingerprint was not confirmed; nothing was sent")
@@ -503,7 +507,10 @@ def _report_join_result(ctx: CLIContext, outcome: EnrollMessage) -> int:
     if isinstance(fields.get("retry_after_ms"), int):
         fields["retry_after_s"] = fields.pop("retry_after_ms") / 1000
     if "serial" in outcome:
-        advice = f"to change it, run on the primary: certmesh host rename {LOCALHOST} NAME"
+        advice = Sentence(
+            t"to change it, run "
+            t"{Command(f'certmesh host rename {LOCALHOST} NAME', on='the primary')}"
+        )
         warn_if_named_localhost(ctx, str(outcome.get("host")), advice)
     if ctx.json:
         ctx.screen.print_json("join", {"state": kind, "changed": "serial" in outcome} | fields)
@@ -518,7 +525,7 @@ def _report_join_result(ctx: CLIContext, outcome: EnrollMessage) -> int:
         _print_note_if_certificate_has_no_ip(ctx, str(outcome.get("host")))
         if start_offer.ask_if_watched(ctx):
             return start_offer.start(ctx)
-        ctx.screen.line(f"next  {ctx.format_command('up')}")
+        ctx.screen.line(t"next  {ctx.format_command('up')}")
     elif kind == "waiting":
         ctx.screen.line("still waiting for approval; run the same command again to resume")
     else:
@@ -536,9 +543,9 @@ def _print_note_if_certificate_has_no_ip(ctx: CLIContext, host: str) -> None:
             return
         if permitted := filter_names_permitted_by_chain(live / "chain.pem", addresses):
             ctx.screen.print_note(
-                "the certificate has no IP address, because the CA saw this host at an address "
-                "that it cannot certify for it; to add one, run on the primary: "
-                f"certmesh host names {host} --add {permitted[0]}"
+                t"the certificate has no IP address, because the CA saw this host at an address "
+                t"that it cannot certify for it; to add one, run "
+                t"{Command(f'certmesh host names {host} --add {permitted[0]}', on='the primary')}"
             )
         else:
             ctx.screen.print_note(
@@ -552,6 +559,7 @@ def _print_note_if_hostname_differs(ctx: CLIContext, host: str) -> None:
     machine = derive_node_name_from_hostname()
     if machine != LOCALHOST and not rejoin_hint.is_named_after(host, machine):
         ctx.screen.print_note(
-            f"this machine's hostname is {machine}, but its mesh name is {host}; if no other host "
-            f"has that name, you can run on the primary: certmesh host rename {host} {machine}"
+            t"this machine's hostname is {machine}, but its mesh name is {host}; if no other host "
+            t"has that name, you can run "
+            t"{Command(f'certmesh host rename {host} {machine}', on='the primary')}"
         )

@@ -21,6 +21,7 @@ from broker.common.deploy.sites import SITES_FILE
 from broker.common.host.service_files import SERVICES_DIR
 from broker.common.runtime.files import ensure_private_directory, write_atomic
 from broker.common.runtime.unsafe_dirs import read_file_in_untrusted_directory
+from broker.common.sentences import Command
 from broker.wire.certificates.deployments import DeploymentReport
 from broker.wire.monitoring.problems import ProblemCode
 
@@ -51,8 +52,8 @@ def discard_identity(ctx: CLIContext, host: str, *, is_same_mesh: bool) -> None:
         remove = ctx.format_command(f"cert remove {service.label}")
         ctx.screen.warn(
             ProblemCode.SERVICE_WAITING,
-            f"service {service.label} needs a new certificate; after the join, run on the primary: "
-            f"{grant}; if it no longer runs here: {remove}",
+            t"service {service.label} needs a new certificate; after the join, run "
+            t"{Command(grant, on='the primary')}; if it no longer runs here: {remove}",
             service.label,
         )
 

@@ -16,6 +16,7 @@ from broker.common.errors import ConflictError, MalformedMessageError, StorageEr
 from broker.common.runtime import locks
 from broker.common.runtime.files import ensure_private_directory, fsync_directory, write_atomic
 from broker.common.runtime.paths import Paths
+from broker.common.sentences import Command
 from broker.wire.json_files import decode_json
 from broker.wire.node import Membership
 
@@ -149,6 +150,7 @@ def _hold_broker_lock(lock: Path) -> Iterator[None]:
     with locks.lock_file(lock, blocking=False) as acquired:
         if not acquired:
             raise ConflictError(
-                "a broker is still running on this node", hint="stop it: certmesh down"
+                "a broker is still running on this node",
+                hint=t"stop it: {Command('certmesh down')}",
             )
         yield

@@ -24,6 +24,7 @@ from broker.common.clock import wall_clock_s
 from broker.common.deploy.service import list_configs
 from broker.common.host.service_files import SERVICES_DIR
 from broker.common.runtime.exit_codes import Exit
+from broker.common.sentences import Command, Sentence, Wording, with_sudo
 from broker.wire.json_files import decode_json
 from broker.wire.monitoring.problems import ProblemCode
 from broker.wire.node import GetNode, Membership, NodeEndpoint, NodeView
@@ -54,7 +55,7 @@ def leave(ctx: CLIContext, *, force: bool) -> int:
         if ctx.settings.ssh.enabled:
             raise errors.ConflictError(
                 "SSH is enabled, and other hosts would refuse this host's revoked certificate",
-                hint=f"first run: sudo {ctx.format_command('ssh disable')}",
+                hint=t"first run: {with_sudo(ctx.format_command('ssh disable'))}",
             )
         guard.require_disabled(ctx)
         question = f"Leave {membership.mesh_name} as {membership.host} and delete its private key?"
@@ -148,26 +149,29 @@ def require_no_ca_key(ctx: CLIContext, membership: Membership) -> None:
         )
 
 
-def _format_how_ca_node_can_leave(ctx: CLIContext, host: str, node: NodeView | None) -> str:
+def _format_how_ca_node_can_leave(ctx: CLIContext, host: str, node: NodeView | None) -> Wording:
     """Return a hint that explains how a node with the CA key can leave."""
     if node is None:
-        return (
-            f"start the node with {ctx.format_command('up')}, then run this command again for "
-            "instructions"
+        return Sentence(
+            t"start the node with {ctx.format_command('up')}, then run this command again for "
+            t"instructions"
         )
     if node.role == "standby":
-        return f"on the primary: certmesh standby remove {host}; then run this command again"
+        return Sentence(
+            t"{Command(f'certmesh standby remove {host}', on='the primary')}; then run this "
+            t"command again"
+        )
     others = [holder.host for holder in node.key_holders if holder.host != host]
     if others:
-        return (
-            "switch over to a standby first: "
-            f"{ctx.format_command(f'standby step-down --to {others[0]}')}; then on the new "
-            "primary: "
-            f"certmesh standby remove {host}; then run this command again"
+        return Sentence(
+            t"switch over to a standby first: "
+            t"{ctx.format_command(f'standby step-down --to {others[0]}')}; then "
+            t"{Command(f'certmesh standby remove {host}', on='the new primary')}; then run this "
+            t"command again"
         )
-    return (
-        f"this is the only CA host; to destroy {node.mesh.name if node.mesh else 'the mesh'} and "
-        f"start over: {ctx.format_command('ca destroy')}, then {ctx.format_command('init')}"
+    return Sentence(
+        t"this is the only CA host; to destroy {node.mesh.name if node.mesh else 'the mesh'} and "
+        t"start over: {ctx.format_command('ca destroy')}, then {ctx.format_command('init')}"
     )
 
 
@@ -182,13 +186,15 @@ def _notify_ca_of_leave(ctx: CLIContext, membership: Membership, *, force: bool)
         if error.code not in FORCEABLE_ERRORS:
             raise
         if not force:
-            forced = f"leave without notifying the CA: {ctx.format_command('leave --force')}"
-            hint = f"{error.hint}; or {forced}" if error.hint else forced
+            forced = Sentence(
+                t"leave without notifying the CA: {ctx.format_command('leave --force')}"
+            )
+            hint = Sentence(t"{error.marked_hint}; or {forced}") if error.hint else forced
             raise type(error)(error.detail, hint=hint, reason=error.reason) from None
         ctx.screen.warn(
             ProblemCode.NODE_LEAVE_UNREPORTED,
-            f"the CA was not notified ({error.detail}) and still lists {membership.host}; on the "
-            f"primary: certmesh host revoke {membership.host}",
+            t"the CA was not notified ({error.detail}) and still lists {membership.host}; "
+            t"{Command(f'certmesh host revoke {membership.host}', on='the primary')}",
         )
         return False
     return True

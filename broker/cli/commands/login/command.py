@@ -22,6 +22,7 @@ from broker.common.display import login_text, vocabulary
 from broker.common.display.formatting import format_count
 from broker.common.duration import Duration, format_age, format_duration_exact
 from broker.common.runtime.exit_codes import Exit
+from broker.common.sentences import on_host, with_sudo
 from broker.wire.base import Body
 from broker.wire.certificates.acme import GetACMEEndpoints
 from broker.wire.monitoring.problems import ProblemCode, list_received
@@ -138,7 +139,7 @@ def enable(
             + ctx.format_command("ssh sign LABEL KEY.pub --role ROLE")
         )
     for problem in list_received(answer.problems, answer.warnings):
-        ctx.screen.warn(problem.code, problem.text, problem.subject)
+        ctx.screen.warn(problem.code, problem.marked_text, problem.subject)
     return Exit.OK if is_serving else Exit.ATTENTION
 
 
@@ -193,7 +194,7 @@ def _fetch_setup(ctx: CLIContext, *, warn_if_closed: bool = False) -> LoginSetup
 
 def _print_setup(ctx: CLIContext, setup: LoginSetup) -> None:
     if (config := setup.config) is None:
-        ctx.screen.line(f"sign-in is disabled; to enable it: {ctx.format_command(ENABLE_EXAMPLE)}")
+        ctx.screen.line(t"sign-in is disabled; to enable it: {ctx.format_command(ENABLE_EXAMPLE)}")
         return
     ctx.screen.print_label_value_pairs(
         (
@@ -210,7 +211,7 @@ def _print_setup(ctx: CLIContext, setup: LoginSetup) -> None:
     ctx.screen.line()
     ctx.screen.line("On each laptop, install the step CLI and run:")
     ctx.screen.print_multiline("\n".join(f"  {line}" for line in setup.laptop_commands))
-    ctx.screen.print_note(f"laptops need DNS records for the CA: {ctx.format_command('acme show')}")
+    ctx.screen.print_note(t"laptops need DNS records for the CA: {ctx.format_command('acme show')}")
 
 
 @login.command("list")
@@ -236,7 +237,7 @@ def list_(ctx: CLIContext) -> None:
         else:
             ctx.screen.line("nobody has signed in yet")
         if view.config is None:
-            ctx.screen.print_note(f"sign-in is disabled: {ctx.format_command(ENABLE_EXAMPLE)}")
+            ctx.screen.print_note(t"sign-in is disabled: {ctx.format_command(ENABLE_EXAMPLE)}")
         else:
             ctx.screen.line()
             rules = (*view.config.groups, *view.config.users)
@@ -250,7 +251,9 @@ def list_(ctx: CLIContext) -> None:
         )
     elif not view.access and not ctx.json:
         command = ctx.format_command("ssh enable --allow ACCOUNT=ROLE")
-        ctx.screen.print_note(f"no host reports accepting a role; on each host: sudo {command}")
+        ctx.screen.print_note(
+            t"no host reports accepting a role; {on_host('each host', with_sudo(command))}"
+        )
 
 
 def _format_person(person: wire.Person, view: wire.PeopleView) -> tuple[str, ...]:
@@ -309,7 +312,7 @@ def block(
         command = ctx.format_command(f"ssh revoke {answer.label}")
         ctx.screen.warn(
             ProblemCode.LOGIN_KEY_REMAINS,
-            f"{answer.label} also has a key from ssh sign, which still works: {command}",
+            t"{answer.label} also has a key from ssh sign, which still works: {command}",
             answer.label,
         )
     report.add("ssh", ssh_revoke.get_reach(answer.hosts))
@@ -355,6 +358,6 @@ def unblock(ctx: CLIContext, *, person: str, new_account: bool) -> None:
         command = ctx.format_command(f"login unblock {label}")
         ctx.screen.warn(
             ProblemCode.LOGIN_STILL_BLOCKED,
-            f"{label} is still blocked; if that is the same person: {command}",
+            t"{label} is still blocked; if that is the same person: {command}",
             label,
         )

@@ -31,6 +31,7 @@ from broker.common.errors import (
     UnknownKindError,
 )
 from broker.common.runtime.exit_codes import Exit
+from broker.common.sentences import Command
 from broker.wire.people.access import AccessKind, ListOwners
 from broker.wire.people.end_access import NAMES_MAX, EndAccess, EndAccessAnswer
 from broker.wire.reasons import Reason
@@ -80,7 +81,7 @@ def revoke(
     if not person:  # not a usage error, which would change the released exit status
         raise ConflictError(
             "PERSON is empty; nothing was revoked",
-            hint="give a name or an email address from: certmesh person list",
+            hint=t"give a name or an email address from: {Command('certmesh person list')}",
         )
     if max(len(also), len(keep)) > NAMES_MAX:
         raise click.UsageError(f"give --also and --keep at most {NAMES_MAX} times each")
@@ -97,7 +98,7 @@ def revoke(
     if not ctx.json and (dry_run or not ctx.yes):
         _print_plan(ctx, plan)
     for problem in revocation_report.iter_plan_warnings(plan, ctx.format_command):
-        ctx.screen.warn(problem.code, problem.text, problem.subject)
+        ctx.screen.warn(problem.code, problem.marked_text, problem.subject)
     payload = {"person": person, "access": list(map(to_json_value, plan.access)), "changed": False}
     payload |= {"sites": list(plan.sites), "site_states": {}}
     status: int = Exit.ATTENTION if plan.needs_attention else Exit.OK
@@ -132,7 +133,7 @@ def _fetch_plan(api: APIClient, request: EndAccess) -> tuple[EndAccessAnswer, _S
         return send(trial), send
     except NotPrimaryError as error:
         if may_come_from_older_primary(api, error):
-            error.hint += f"; {advice}"
+            error.marked_hint += t"; {advice}"
         raise
     except _UNSUPPORTED as error:
         raise ConflictError(

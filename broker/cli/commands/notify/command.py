@@ -8,6 +8,7 @@ from broker.cli.commands.notify.targets import add, remove
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandGroup, pass_session
 from broker.cli.terminal.json_output import to_json_value
+from broker.cli.terminal.usage_error import UsageError
 from broker.common.clock import wall_clock_s
 from broker.common.duration import format_age
 from broker.common.errors import NotFoundError
@@ -59,7 +60,7 @@ def list_(ctx: CLIContext, *, limit: int) -> None:
         ctx.screen.line(f"this host reports a failure of the CA to {', '.join(lent)}")
     if not view.targets:
         ctx.screen.print_note(
-            f"no notification targets; see {ctx.format_command('notify add --help')}"
+            t"no notification targets; see {ctx.format_command('notify add --help')}"
         )
 
 
@@ -71,7 +72,7 @@ def test(ctx: CLIContext, *, kind: str | None) -> int:
     try:
         notice_id, results = send_test_notification(ctx, kind or "")
     except NotFoundError as error:
-        raise click.UsageError(f"{error.detail}: {error.hint}") from None
+        raise UsageError(t"{error.detail}: {error.marked_hint}") from None
     if ctx.json:
         targets = [to_json_value(result) for result in results]
         ctx.screen.print_json("notify-test", {"notice_id": notice_id, "targets": targets})

@@ -8,6 +8,7 @@ from broker.cli.terminal.json_output import to_json_value
 from broker.common import path_checks
 from broker.common.display import reporters as text
 from broker.common.errors import MeshError
+from broker.common.sentences import Sentence, Wording
 from broker.wire.journal.records.settings import ReportersMode
 from broker.wire.monitoring.problems import ProblemCode
 from broker.wire.monitoring.reporters import GetReporters, ReportersView, SetReporters
@@ -59,19 +60,19 @@ def print_view(ctx: CLIContext, view: ReportersView) -> None:
     if view.obstacle == "standby":
         ctx.screen.line("a standby reports a failure of the CA, so no member has the alert targets")
     elif view.obstacle:
-        ctx.screen.line(f"{NO_REPORTER}: {text.explain_obstacle(view, ctx.format_command)}")
+        ctx.screen.line(t"{NO_REPORTER}: {text.explain_obstacle(view, ctx.format_command)}")
         ctx.screen.line(text.describe_monitor(view, ctx.format_command))
 
 
 def announce_target(ctx: CLIContext, kind: str, *, is_running: bool, is_shared: bool) -> list[str]:
     """Name and return the members that get a new target, or say that none would report to it."""
     view = fetch_view(ctx) if is_running else None
-    share = f"to give it to other hosts: {ctx.format_command(f'config share {kind}')}"
+    share = Sentence(t"to give it to other hosts: {ctx.format_command(f'config share {kind}')}")
     if view is None:
         if not is_running and path_checks.exists(ctx.paths.authority):
             ctx.screen.print_note(
-                "only this host has the target, so it is not told if this host fails; once the "
-                f"node is running, {share}"
+                t"only this host has the target, so it is not told if this host fails; once the "
+                t"node is running, {share}"
             )
         return []
     if view.obstacle == "standby":
@@ -79,14 +80,14 @@ def announce_target(ctx: CLIContext, kind: str, *, is_running: bool, is_shared: 
     if hosts := [one.host for one in view.reporters if is_shared and kind in one.targets]:
         _print_recipients(ctx, hosts, "this target's")
         return hosts
-    reason = text.explain_obstacle(view, ctx.format_command)
+    reason: Wording = text.explain_obstacle(view, ctx.format_command)
     if not is_shared:
-        reason = f"only this host has the target; {share}"
+        reason = Sentence(t"only this host has the target; {share}")
     elif kind not in view.targets:
         reason = "other hosts cannot reach this machine's loopback address"
     ctx.screen.warn(
         ProblemCode.NOTIFY_NO_REPORTER,
-        f"nobody would tell this target if the CA's machine failed: {reason}",
+        t"nobody would tell this target if the CA's machine failed: {reason}",
     )
     ctx.screen.print_note(text.describe_monitor(view, ctx.format_command))
     return []
@@ -95,6 +96,6 @@ def announce_target(ctx: CLIContext, kind: str, *, is_running: bool, is_shared: 
 def _print_recipients(ctx: CLIContext, hosts: list[str], whose: str) -> None:
     verb = "get" if len(hosts) > 1 else "gets"
     ctx.screen.print_note(
-        f"{' and '.join(hosts)} {verb} {whose} URL and secret, to report a failure of the CA; "
-        f"{LATER_NOTE}; to prevent that: {ctx.format_command('notify reporters off')}"
+        t"{' and '.join(hosts)} {verb} {whose} URL and secret, to report a failure of the CA; "
+        t"{LATER_NOTE}; to prevent that: {ctx.format_command('notify reporters off')}"
     )

@@ -32,6 +32,7 @@ from broker.common.settings.users import get_account_for_program
 from broker.wire.ids import Service
 from broker.wire.monitoring.problems import ProblemCode
 from broker.wire.monitoring.sharing import FeatureChange
+from broker.wire.released_wording import read_commands
 
 _FLAGS = {"sender": "--from", "recipients": "--to"}
 """The options whose flag does not follow from their name."""
@@ -105,7 +106,7 @@ def add(
         command = ctx.format_command("config unset notify.on")
         ctx.screen.warn(
             ProblemCode.NOTIFY_NO_EVENTS,
-            f"notify.on is empty, so only tests are sent; to send alerts: {command}",
+            t"notify.on is empty, so only tests are sent; to send alerts: {command}",
         )
     reporters = notify_reporters.announce_target(
         ctx, kind, is_running=change.is_running, is_shared=bool(change.holders)
@@ -150,13 +151,13 @@ def _print_test_result(
     if result is None:
         if target.likely_mistake:
             ctx.screen.warn(ProblemCode.NOTIFY_SUSPICIOUS_TARGET, target.likely_mistake)
-        ctx.screen.print_note(f"no test was sent; to send one: {test_command}")
+        ctx.screen.print_note(t"no test was sent; to send one: {test_command}")
     elif not result.taken:
         ctx.screen.warn(
             ProblemCode.NOTIFY_TEST_FAILED,
-            f"the target is saved, but the test failed: {result.detail}",
+            t"the target is saved, but the test failed: {read_commands(result.detail)}",
         )
-        ctx.screen.print_note(f"add it again with --replace, or fix the receiver: {test_command}")
+        ctx.screen.print_note(t"add it again with --replace, or fix the receiver: {test_command}")
     elif not ctx.json:
         ctx.screen.line(f"test notification {result.describe()}")
 
@@ -208,7 +209,7 @@ def _share_target(
         share = ctx.format_command("config share")
         ctx.screen.warn(
             ProblemCode.NOTIFY_NOT_SHARED,
-            f"the CA is locked, so only this host gets the target: {unlock}; {share}",
+            t"the CA is locked, so only this host gets the target: {unlock}; {share}",
         )
         return None
     except shared_settings.CANNOT_SHARE_NOW as refusal:

@@ -15,6 +15,7 @@ from broker.cli.revocation import options as revoking
 from broker.cli.terminal.json_output import to_json_value
 from broker.common.duration import Duration
 from broker.common.runtime.exit_codes import Exit
+from broker.common.sentences import Sentence
 from broker.wire.monitoring.problems import ProblemCode
 from broker.wire.people import sites as wire
 from broker.wire.revocation.checks import MEMBER_PREFIX
@@ -80,7 +81,7 @@ def disallow(
     for entry in answer.remaining:
         command = ctx.format_command(shlex.join(("person", "disallow", entry.name, entry.site)))
         text = f"{entry.site} still admits {name} through the entry {entry.name}; if that should "
-        ctx.screen.report(ProblemCode.ACCESS_REMAINS, f"{text}end too: {command}", entry.name)
+        ctx.screen.report(ProblemCode.ACCESS_REMAINS, t"{text}end too: {command}", entry.name)
     payload = to_json_value(answer) | {"site_states": {}, "dry_run": dry_run}
     status: int = Exit.OK
     if not dry_run:
@@ -146,5 +147,7 @@ def _warn_of_devices(ctx: CLIContext, visitor: wire.Visitor) -> None:
         command = ctx.format_command(
             f"device make DEVICE --owner {shlex.quote(visitor.name)} --link"
         )
-        text = f"{visitor.name} has no device with a client certificate yet; to add one: {command}"
+        text = Sentence(
+            t"{visitor.name} has no device with a client certificate yet; to add one: {command}"
+        )
         ctx.screen.report(ProblemCode.SITE_NO_DEVICE, text, visitor.name)

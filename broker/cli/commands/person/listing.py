@@ -11,6 +11,7 @@ from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.revocation import site_states
 from broker.cli.terminal.json_output import to_json_value
 from broker.common.errors import MeshError, NotFoundError, NotPrimaryError
+from broker.common.sentences import Sentence
 from broker.wire.monitoring.problems import ProblemCode
 from broker.wire.people import sites as wire
 from broker.wire.people.access import KIND_NOUNS, AccessKind, ListOwners, OwnedAccess
@@ -79,7 +80,9 @@ def show(ctx: CLIContext, *, person: str) -> None:
 def warn_of_unconfirmed(ctx: CLIContext, person: str, devices: Iterable[str]) -> None:
     for device in devices:
         command = ctx.format_command(shlex.join(("person", "assign", device, person)))
-        text = f"{device} opens no site as {person} until you confirm its owner: {command}"
+        text = Sentence(
+            t"{device} opens no site as {person} until you confirm its owner: {command}"
+        )
         ctx.screen.report(ProblemCode.GUEST_UNCONFIRMED, text, device)
 
 

@@ -26,10 +26,12 @@ from broker.common.errors import NotFoundError, StorageError, UnavailableError
 from broker.common.host import openssh
 from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.files import write_atomic
+from broker.common.sentences import Command, on_host
 from broker.wire.certificates.deployments import judge_report
 from broker.wire.monitoring.problems import ProblemCode
 from broker.wire.people import ssh as wire
 from broker.wire.people import ssh_formats
+from broker.wire.released_wording import read_commands
 
 _KEY_LINE = re.compile(r"^[ \t]*(?!#)(?:@\S+\s)?([!-~]+)\s(?:.*\s)?AAAA(.*)", re.MULTILINE)
 
@@ -117,14 +119,18 @@ def list_(ctx: CLIContext) -> int:
             "ssh-list", to_json_value(wire.SSHCertificatesView(tuple(entries)))
         )
     elif not entries:
-        ctx.screen.print_note("no SSH certificates; start with: sudo certmesh ssh enable")
+        ctx.screen.print_note(
+            t"no SSH certificates; start with: {Command('sudo certmesh ssh enable')}"
+        )
     else:
         headings = ("TYPE", "NAME", "STATE", "EXPIRES IN", "NAMES OR ROLES", "KEY")
         ctx.screen.print_table(headings, map(_format_row, omit_replaced_revocations(entries)))
     for entry in entries:
         if entry.report is not None and entry.report.detail:
             ctx.screen.report(
-                ProblemCode.SSH_HOST_SETUP, f"{entry.label}: {entry.report.detail}", entry.label
+                ProblemCode.SSH_HOST_SETUP,
+                t"{entry.label}: {read_commands(entry.report.detail)}",
+                entry.label,
             )
     return Exit.OK
 
@@ -171,11 +177,11 @@ def export(ctx: CLIContext, *, what: str, output: str, ports: tuple[int, ...]) -
     trust = view.trust
     is_krl = what.endswith("krl")
     if not view.pin:
-        raise UnavailableError("this host has no trust bundle yet", hint="certmesh status")
+        raise UnavailableError("this host has no trust bundle yet", hint=Command("certmesh status"))
     if not is_krl and not trust.anchors.authorities:
         raise NotFoundError(
             "this mesh has not published its SSH CA keys yet",
-            hint=f"sign a user's key, or on a host: {openssh.ENABLE_HINT}",
+            hint=t"sign a user's key, or {on_host('a host', openssh.ENABLE_HINT)}",
         )
     if view.doubt:
         ctx.screen.warn(

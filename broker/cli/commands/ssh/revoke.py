@@ -14,11 +14,13 @@ from broker.cli.revocation import options as revoking
 from broker.cli.ssh import inputs
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout
+from broker.cli.terminal.usage_error import UsageError
 from broker.common.certfiles import ssh
 from broker.common.display import revocation_report
 from broker.common.display.formatting import format_date
 from broker.common.duration import Duration
 from broker.common.runtime.exit_codes import Exit
+from broker.common.sentences import Command
 from broker.wire.monitoring.problems import ProblemCode
 from broker.wire.people import ssh as wire
 from broker.wire.people.login import BlockPerson
@@ -58,8 +60,8 @@ def revoke(
     if bool(label) == bool(key):
         raise click.UsageError("specify either LABEL or --key")
     if host and label:
-        raise click.UsageError(
-            f"--host needs --key; to revoke a host: certmesh host revoke {label}"
+        raise UsageError(
+            t"--host needs --key; to revoke a host: {Command(f'certmesh host revoke {label}')}"
         )
     key_hash = _read_key_hash(key) if key else None
     api = ctx.create_api_client()
@@ -124,7 +126,7 @@ def _read_key_hash(key: str) -> str:
 
 def warn_of_unmatched_block(ctx: CLIContext, label: str) -> None:
     problem = revocation_report.describe_unmatched_block(label, ctx.format_command)
-    ctx.screen.warn(problem.code, problem.text, problem.subject)
+    ctx.screen.warn(problem.code, problem.marked_text, problem.subject)
 
 
 def _describe_plan(plan: wire.SSHRevocationAnswer, label: str) -> str:
@@ -173,7 +175,7 @@ def _print_revocation(
     verb = "already revoked" if answer.already else "revoked"
     if answer.blocked:
         undo = ctx.format_command(f"login unblock {answer.blocked}")
-        screen.line(f"blocked {answer.blocked} from signing in, until: {undo}")
+        screen.line(t"blocked {answer.blocked} from signing in, until: {undo}")
     if answer.covers_label:
         screen.line(f"{verb} every certificate signed for {label} so far")
     for fingerprint in answer.fingerprints if answer.covers_keys else ():
@@ -187,9 +189,9 @@ def _print_revocation(
     screen.print_note("open sessions are not ended")
     if answer.restored_at is not None:
         screen.print_note(
-            f"the CA was restored or rolled back on {format_date(answer.restored_at)}; a key "
-            "that it lost then still works in authorized_keys: "
-            f"{ctx.format_command('ssh revoke --key FILE')}"
+            t"the CA was restored or rolled back on {format_date(answer.restored_at)}; a key that "
+            t"it lost then still works in authorized_keys: "
+            t"{ctx.format_command('ssh revoke --key FILE')}"
         )
 
 
@@ -230,8 +232,9 @@ def revoke_ca(ctx: CLIContext, *, current: bool, dry_run: bool, reason: str, wai
     if answer.stranded:
         ctx.screen.warn(
             ProblemCode.SSH_HOSTS_STRANDED,
-            f"no certificate can log in to {', '.join(answer.stranded)} until a new CA is trusted "
-            "(on each such host: sudo certmesh ssh enable); make sure that you have another way in",
+            t"no certificate can log in to {', '.join(answer.stranded)} until a new CA is trusted "
+            t"({Command('sudo certmesh ssh enable', on='each such host')}); make sure that you "
+            t"have another way in",
         )
     if not dry_run:
         if not already:
@@ -246,10 +249,10 @@ def revoke_ca(ctx: CLIContext, *, current: bool, dry_run: bool, reason: str, wai
         if not dry_run:
             ctx.screen.print_note("open sessions are not ended")
             kinds = ("known-hosts", "host-krl -o FILE", "user-krl -o FILE")
-            exports = (ctx.format_command(f"ssh export {kind}") for kind in kinds)
+            hosts, host_krl, user_krl = (ctx.format_command(f"ssh export {kind}") for kind in kinds)
             ctx.screen.print_note(
-                "laptops and other machines without a node still trust these keys; give clients "
-                "the output of `{}` and `{}`, and servers that of `{}`".format(*exports)
+                t"laptops and other machines without a node still trust these keys; give clients "
+                t"the output of `{hosts}` and `{host_krl}`, and servers that of `{user_krl}`"
             )
     report = enforcement.Report(ctx)
     if not dry_run:

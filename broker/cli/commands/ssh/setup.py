@@ -18,8 +18,10 @@ from broker.common.errors import ConflictError
 from broker.common.host import openssh, sshd
 from broker.common.host.openssh import SSHSetup
 from broker.common.runtime.exit_codes import Exit
+from broker.common.sentences import Command, Wording
 from broker.wire.monitoring.problems import ProblemCode, list_texts
 from broker.wire.people import ssh as wire
+from broker.wire.released_wording import read_commands
 
 
 def _parse_allowed_roles_by_account(values: tuple[str, ...]) -> dict[str, tuple[str, ...]]:
@@ -42,7 +44,7 @@ def _load_own_setup(ctx: CLIContext) -> SSHSetup | None:
     if setup is not None and setup.home != os.path.realpath(ctx.home):
         raise ConflictError(
             f"the node in {setup.home} maintains this machine's SSH configuration",
-            hint=f"sudo certmesh --home {setup.home} ssh disable",
+            hint=Command(f"sudo certmesh --home {setup.home} ssh disable"),
         )
     return setup
 
@@ -87,11 +89,11 @@ def enable(ctx: CLIContext, *, allow: tuple[str, ...], host_key: str, dry_run: b
         report = wait_for_report(planned.setup)
     _print_ssh_enable_result(ctx, planned, changed=changed, dry_run=dry_run)
     for problem in planned.warnings:
-        ctx.screen.warn(problem.code, problem.text)
+        ctx.screen.warn(problem.code, problem.marked_text)
     if planned.client_problem:
         ctx.screen.warn(ProblemCode.SSH_CLIENT_ALGORITHMS, planned.client_problem)
     if report and report.detail:
-        ctx.screen.warn(ProblemCode.SSH_HOST_SETUP, report.detail)
+        ctx.screen.warn(ProblemCode.SSH_HOST_SETUP, read_commands(report.detail))
     return Exit.OK
 
 
@@ -112,7 +114,7 @@ def _confirm(ctx: CLIContext, planned: plan.SSHSetupPlan, *, dry_run: bool) -> N
         ctx.confirm("Continue?")
 
 
-def _list_consequences(planned: plan.SSHSetupPlan) -> list[str]:
+def _list_consequences(planned: plan.SSHSetupPlan) -> list[Wording]:
     unloaded = (
         f"reloading sshd will also apply the changes in {file}, which it has not loaded yet"
         for file in planned.unloaded

@@ -19,7 +19,12 @@ from broker.common.display.health import collect_health_problems
 from broker.common.errors import UnavailableError
 from broker.common.runtime.exit_codes import Exit
 from broker.wire.cluster.audit import GetComplianceReport
-from broker.wire.monitoring.problems import Action, HealthProblem, ProblemCode, build_problem
+from broker.wire.monitoring.problems import (
+    HealthProblem,
+    ProblemCode,
+    build_action,
+    build_problem,
+)
 from broker.wire.node import StatusView
 
 DEFAULT_WAIT_MS = 60_000
@@ -120,7 +125,10 @@ def _collect_status_warnings(ctx: CLIContext, view: StatusView) -> tuple[HealthP
         return concerns
     remedy = ctx.format_command("config validate")
     invalid = build_problem(
-        ProblemCode.SETTINGS_INVALID, "certmesh.toml is invalid", Action(remedy), remedy=remedy
+        ProblemCode.SETTINGS_INVALID,
+        "certmesh.toml is invalid",
+        build_action(remedy),
+        remedy=remedy,
     )
     return (*concerns, invalid)
 
@@ -138,6 +146,6 @@ def print_compliance_results(ctx: CLIContext) -> int:
         for result in view.lines:
             ctx.screen.line(f"{result.state:<5} {result.rule:<17} {result.detail}")
             if result.hint and result.state != "ok":
-                ctx.screen.line(f"{'do: ':>{HINT_COLUMN}}{result.hint}")
+                ctx.screen.line(t"{'do: ':>{HINT_COLUMN}}{result.marked_hint}")
         ctx.screen.line(f"{len(view.lines)} rules checked: {fails} failed, {warns} with warnings")
     return Exit.ATTENTION if fails else Exit.OK

@@ -7,12 +7,14 @@ from urllib.parse import quote
 from broker.cli.commands.status import details as status_details
 from broker.cli.context import CLIContext
 from broker.cli.terminal.output import Screen
+from broker.common import sentences
 from broker.common.display import backup_copies, health, services, survival, vocabulary
 from broker.common.display.formatting import format_expiry
 from broker.common.display.rejoin_hint import describe_rejection
 from broker.common.duration import format_duration, format_time_left
 from broker.common.errors import MeshError
 from broker.common.host import service_files
+from broker.common.sentences import Command, Draft, Sentence, Wording
 from broker.common.text import abbreviate_list
 from broker.wire.certificates.deployments import Deployment, DeploymentsView
 from broker.wire.monitoring.problems import HealthProblem
@@ -31,7 +33,7 @@ def print_status(ctx: CLIContext, view: StatusView, problems: Sequence[HealthPro
     mesh = view.node.mesh
     if mesh is None:
         screen.line(f"this host ({view.node.host}) is not part of a mesh")
-        screen.line("next  certmesh init NAME  or  certmesh join INVITE")
+        screen.line(t"next  {Command('certmesh init NAME')}  or  {Command('certmesh join INVITE')}")
         return
     if view.node.rehearsal:
         _print_rehearsal(ctx, view, problems, mesh.name)
@@ -78,7 +80,7 @@ def _print_rehearsal(
         _print_problem(ctx, problem)
 
 
-def _print_row(screen: Screen, label: str, text: str) -> None:
+def _print_row(screen: Screen, label: str, text: Draft) -> None:
     screen.print_wrapped(f"{label:<{MARGIN}}", text)
 
 
@@ -128,10 +130,15 @@ def _print_services(ctx: CLIContext, view: StatusView) -> None:
         screen.print_table(headings, (_format_service(e, view, ctx) for e in shown))
     elif not note:
         where = " on this host" if view.node.role == "member" else ""
-        screen.print_wrapped("", f"no services{where} yet; to add one: certmesh cert add --help")
+        screen.print_wrapped(
+            "",
+            t"no services{where} yet; to add one: {Command('certmesh cert add --help')}",
+        )
     if rest := Counter(entry.state for entry in rows[len(shown) :]):
         states = ", ".join(f"{count} {state}" for state, count in rest.items())
-        screen.print_wrapped("", f"and {rest.total()} more ({states}): certmesh status -v")
+        screen.print_wrapped(
+            "", t"and {rest.total()} more ({states}): {Command('certmesh status -v')}"
+        )
     if note:
         screen.print_wrapped("", note)
 
@@ -165,7 +172,7 @@ def _read_local_names(ctx: CLIContext, entry: Deployment) -> tuple[str, ...]:
     return tuple(leaf.names) if leaf else ()
 
 
-def _iter_counts(view: StatusView) -> Iterator[tuple[str, str]]:
+def _iter_counts(view: StatusView) -> Iterator[tuple[str, Wording]]:
     if view.node.role == "member" or view.node.put_out:
         yield "host", status_details.describe_own_certificate(view)
     elif hosts := _describe_hosts(view):
@@ -174,7 +181,7 @@ def _iter_counts(view: StatusView) -> Iterator[tuple[str, str]]:
         yield "devices", _describe_devices(view.devices, view.now)
 
 
-def _describe_hosts(view: StatusView) -> str:
+def _describe_hosts(view: StatusView) -> Wording:
     """Count the hosts in each state, the troubled ones first, and name a few of each."""
     groups: dict[vocabulary.Label, list[str]] = {}
     for member in sorted(view.members, key=lambda entry: (entry.role == "member", entry.role)):
@@ -182,13 +189,13 @@ def _describe_hosts(view: StatusView) -> str:
             name = member.host if member.role == "member" else f"{member.host} ({member.role})"
             label = vocabulary.get_label(vocabulary.MEMBERS, member.state)
             groups.setdefault(label, []).append(name)
-    parts = [
+    parts: list[Wording] = [
         f"{len(names)} {label.word}: {abbreviate_list(names, limit=HOSTS_SHOWN)}"
         for label, names in sorted(groups.items(), key=lambda group: group[0].tone == "good")
     ]
     if (more := view.member_count - sum(map(len, groups.values()))) > 0:
-        parts.append(f"{more} more: certmesh host list")
-    return "; ".join(parts)
+        parts.append(Sentence(t"{more} more: {Command('certmesh host list')}"))
+    return sentences.join("; ", parts)
 
 
 def _describe_devices(devices: GuestsSummary, now: int) -> str:
@@ -217,9 +224,9 @@ def _print_problems(ctx: CLIContext, view: StatusView, problems: Sequence[Health
             continue
         _print_problem(ctx, problem)
     if omitted:
-        _print_row(screen, "", f"and {omitted} more like these: certmesh status -v")
-    elif not ctx.verbose and any(problem.detail for problem in problems):
-        _print_row(screen, "note", "for the underlying errors: certmesh status -v")
+        _print_row(screen, "", t"and {omitted} more like these: {Command('certmesh status -v')}")
+    elif not ctx.verbose and any(problem.marked_detail for problem in problems):
+        _print_row(screen, "note", t"for the underlying errors: {Command('certmesh status -v')}")
     caveat = health.describe_unknown_mesh(view)
     if not problems:
         screen.print_wrapped("", f"ok on this host; {caveat}" if caveat else "ok")
@@ -227,9 +234,13 @@ def _print_problems(ctx: CLIContext, view: StatusView, problems: Sequence[Health
         _print_row(screen, "note", caveat)
     if view.unshared:
         text = f"set only on this host: {', '.join(view.unshared)}"
-        _print_row(screen, "note", f"{text}; for every key holder: certmesh config share")
+        _print_row(
+            screen,
+            "note",
+            t"{text}; for every key holder: {Command('certmesh config share')}",
+        )
     if view.root_key_note:
-        _print_row(screen, "note", view.root_key_note)
+        _print_row(screen, "note", view.marked_root_key_note)
 
 
 def _print_survival(ctx: CLIContext, view: StatusView, *, is_healthy: bool) -> None:
@@ -242,7 +253,7 @@ def _print_survival(ctx: CLIContext, view: StatusView, *, is_healthy: bool) -> N
     if ctx.verbose or (is_news and not is_copy_enough):
         screen.print_wrapped("", outlook.text)
         if outlook.action.text:
-            screen.print_wrapped(f"{'':<{MARGIN}}do: ", outlook.action.text)
+            screen.print_wrapped(f"{'':<{MARGIN}}do: ", outlook.action.marked_text)
     if copies := backup_copies.summarize(view):
         screen.print_wrapped("", copies)
     if view.lent_targets:

@@ -31,6 +31,7 @@ from broker.common.errors import ConflictError, MeshError
 from broker.common.host import listeners
 from broker.common.host.addresses import is_on_internal_bridge
 from broker.common.runtime.exit_codes import Exit
+from broker.common.sentences import with_sudo
 from broker.common.settings import advertised_addresses, probe_target
 from broker.common.settings.validation import is_loopback
 from broker.wire.certificates.deployments import DEFAULT_CHECK_ADDRESS
@@ -172,7 +173,7 @@ def _report_outage(ctx: CLIContext, result: TrustCheckResult) -> int:
     if result.address and not result.serving:
         ctx.screen.warn(
             ProblemCode.LISTENER_DOWN,
-            f"the check is not working on {result.address}; see {ctx.format_command('doctor')}",
+            t"the check is not working on {result.address}; see {ctx.format_command('doctor')}",
         )
         return Exit.ATTENTION
     return Exit.OK
@@ -232,8 +233,8 @@ def _require_reachable(ctx: CLIContext, place: proxy_container.ProxyLocation, ad
         problem += "; if you move the check, give the new address to everything that asks it"
     raise ConflictError(
         problem,
-        hint="to open the check to this host's containers, run: "
-        f"sudo {ctx.format_command(_format_with_listen(ctx, listen))}",
+        hint=t"to open the check to this host's containers, run: "
+        t"{with_sudo(ctx.format_command(_format_with_listen(ctx, listen)))}",
     )
 
 
@@ -401,14 +402,14 @@ def _print_host_steps(
     if is_public:
         name = _make_private_name(ctx, label)
         add = ctx.format_command(f"cert add {label} --name {name} {options}")
-        ctx.screen.print_note(f"to deliver the CA certificates that verify clients: {add}")
+        ctx.screen.print_note(t"to deliver the CA certificates that verify clients: {add}")
     else:
         host = listeners.choose_address(site.port, "127.0.0.1")
         probe = advertised_addresses.join_host_port(host, site.port).removeprefix("127.0.0.1:")
         add = ctx.format_command(
             f"cert add {label} --name {site.host} {options} --probe {shlex.quote(probe)}"
         )
-        ctx.screen.print_note(f"if the site has no certificate yet: {add}")
+        ctx.screen.print_note(t"if the site has no certificate yet: {add}")
         ctx.screen.print_note("if it has one from a public CA, add --public to keep that")
 
 
@@ -428,7 +429,7 @@ def _print_container_steps(
         name = _make_private_name(ctx, service.label) if is_public else site.host
         add = f"cert add {service.label} --name {name} --container {place.container}"
         add += "" if is_public else f" --probe {site.port}"
-        ctx.screen.print_note(f"to deliver the files that this reads: {ctx.format_command(add)}")
+        ctx.screen.print_note(t"to deliver the files that this reads: {ctx.format_command(add)}")
         if not is_public:
             ctx.screen.print_note("to keep a certificate from a public CA instead, add --public")
     if place.is_known and not place.directory:
@@ -470,7 +471,7 @@ def _print_next_steps(
         f"if {proxy} already has a site for {site.host}, replace it with this one; do not keep both"
     )
     if site.url in ctx.settings.check.sites:
-        ctx.screen.print_note(f"reload {proxy}, then test it: {ctx.format_command('doctor')}")
+        ctx.screen.print_note(t"reload {proxy}, then test it: {ctx.format_command('doctor')}")
     else:
         ctx.screen.print_note("to have doctor test the proxy, add --enable --site NAME")
 
@@ -504,7 +505,7 @@ def _print_warnings(
 ) -> None:
     if not result.address and enable is None:
         command = ctx.format_command("trust check --enable")
-        ctx.screen.print_note(f"the check is off; to turn it on: {command}")
+        ctx.screen.print_note(t"the check is off; to turn it on: {command}")
     elif not result.address and result.changed:
         ctx.screen.warn(
             ProblemCode.CHECK_DISABLED,

@@ -10,14 +10,16 @@ from broker.cli.commands.trust.check import check
 from broker.cli.commands.trust.page import page
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandGroup, pass_session
+from broker.cli.terminal.usage_error import UsageError
 from broker.cli.truststore.anchor import TrustAnchor, load_node_trust_anchors
 from broker.cli.truststore.base import RootTrustState, TrustStore, UnavailableStore
 from broker.cli.truststore.discovery import STORE_KINDS, find_trust_stores
 from broker.cli.truststore.nss import NSSStore
-from broker.common import path_checks
+from broker.common import path_checks, sentences
 from broker.common.display.formatting import group_digits
 from broker.common.errors import MeshError, NoMeshError, NotFoundError
 from broker.common.runtime.exit_codes import Exit
+from broker.common.sentences import Command, Sentence
 
 INSTALLED_STATES = frozenset({"installed", "none"})
 UNINSTALLED_STATES = frozenset({"missing", "none"})
@@ -168,7 +170,9 @@ class _TrustStoreOperation:
             self.act(store, anchor)
         except MeshError as error:
             detail = f"{before.detail}; {error.detail}" if before.detail else error.detail
-            return RootTrustState(before.store, before.place, before.state, detail, error.hint)
+            return RootTrustState(
+                before.store, before.place, before.state, detail, error.marked_hint
+            )
         return self.inspect(store, anchor)
 
 
@@ -227,8 +231,12 @@ def _find_anchors_to_remove(
         return _load_trust_anchors(ctx, url, pin)
     stores = find_trust_stores(names)
     installed = dict.fromkeys(anchor for store in stores for anchor in store.list_anchors())
-    choices = "; ".join(
-        f"for {each.mesh}: certmesh trust uninstall --pin {each.pin}" for each in installed
+    choices = sentences.join(
+        "; ",
+        (
+            Sentence(t"for {each.mesh}: {Command(f'certmesh trust uninstall --pin {each.pin}')}")
+            for each in installed
+        ),
     )
     if pin:
         pin = parse_pin(pin)
@@ -245,15 +253,15 @@ def _find_anchors_to_remove(
     try:
         return _load_trust_anchors(ctx, url, pin)
     except NoMeshError as error:
-        raise NoMeshError(error.detail, hint=choices or error.hint) from None
+        raise NoMeshError(error.detail, hint=choices or error.marked_hint) from None
 
 
 def _load_trust_anchors(ctx: CLIContext, url: str, pin: str) -> tuple[TrustAnchor, ...]:
     """Return the root at `url` that matches `pin`, or without them this node's roots."""
     if bool(url) != bool(pin):
-        raise click.UsageError(
-            "--url and --pin must be used together; to see both, on a host of the mesh: "
-            "certmesh trust page"
+        raise UsageError(
+            t"--url and --pin must be used together; to see both, "
+            t"{Command('certmesh trust page', on='a host of the mesh')}"
         )
     if url:
         from broker.cli.truststore.download import download_trust_anchor  # noqa: PLC0415 (slow import)
@@ -263,7 +271,10 @@ def _load_trust_anchors(ctx: CLIContext, url: str, pin: str) -> tuple[TrustAncho
         raise NoMeshError(
             f"there is no certmesh node in {ctx.home}",
             hint=ctx.suggest_node(
-                "add --url URL --pin HEX; to see both, on a host of the mesh: certmesh trust page"
+                Sentence(
+                    t"add --url URL --pin HEX; to see both, "
+                    t"{Command('certmesh trust page', on='a host of the mesh')}"
+                )
             ),
         )
     return load_node_trust_anchors(ctx)
@@ -291,4 +302,4 @@ def _print_trust_store_states(
         ],
     )
     for hint in dict.fromkeys(finding.hint for _, finding in rows if finding.hint):
-        ctx.screen.print_note(f"do: {hint}")
+        ctx.screen.print_note(t"do: {hint}")

@@ -18,6 +18,7 @@ from broker.common.display.formatting import group_digits
 from broker.common.errors import ConflictError, MeshError
 from broker.common.host.trust_page import DEFAULT_TRUST_PAGE_PORT, get_trust_page_url
 from broker.common.runtime.exit_codes import Exit
+from broker.common.sentences import Command
 from broker.common.settings import shared
 from broker.common.settings.advertised_addresses import join_host_port, split_host_and_port
 from broker.wire.monitoring.problems import ProblemCode
@@ -71,12 +72,12 @@ def page(
         if is_serving:
             _print_next_steps(ctx, url, root.sha256)
         elif not url and enable is None:
-            ctx.screen.print_note(f"to turn it on: {ctx.format_command('trust page --enable')}")
+            ctx.screen.print_note(t"to turn it on: {ctx.format_command('trust page --enable')}")
     # Enabling the page of a stopped node has succeeded; the note above says when it takes effect.
     if url and not is_serving and (is_starting or not (enable or port)):
         ctx.screen.warn(
             ProblemCode.LISTENER_DOWN,
-            f"nothing is listening on {listen}; see {ctx.format_command('doctor')}",
+            t"nothing is listening on {listen}; see {ctx.format_command('doctor')}",
         )
         return Exit.ATTENTION
     return Exit.OK
@@ -132,7 +133,9 @@ def _print_next_steps(ctx: CLIContext, url: str, pin: str) -> None:
     ctx.screen.print_note(
         "open the page on each device, and compare the fingerprint that the device shows"
     )
-    ctx.screen.print_note(f"on Linux: sudo certmesh trust install --url {url} --pin {pin}")
+    ctx.screen.print_note(
+        Command(f"sudo certmesh trust install --url {url} --pin {pin}", on="Linux")
+    )
 
 
 def _fetch_other_urls(ctx: CLIContext) -> dict[str, str]:

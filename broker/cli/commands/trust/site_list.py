@@ -8,7 +8,9 @@ from broker.cli.api.client import quote_path_segment
 from broker.cli.commands.trust.proxy_service import ProxyService
 from broker.cli.context import CLIContext
 from broker.cli.node.confirm_mesh_destruction import load_own_membership
+from broker.cli.terminal.usage_error import UsageError
 from broker.common.errors import MeshError
+from broker.common.sentences import Command, on_host
 from broker.common.text import abbreviate_list
 from broker.wire.monitoring.problems import ProblemCode
 from broker.wire.people import sites as wire
@@ -16,9 +18,9 @@ from broker.wire.people import sites as wire
 
 def check_options(site: str | None, holders: Sequence[str], *, is_managed: bool) -> None:
     if is_managed and holders:
-        raise click.UsageError(
-            "--allow writes labels into the configuration, so it cannot be used with --managed; "
-            "afterward, run on the primary: certmesh person allow PERSON SITE"
+        raise UsageError(
+            t"--allow writes labels into the configuration, so it cannot be used with --managed; "
+            t"afterward, run {Command('certmesh person allow PERSON SITE', on='the primary')}"
         )
     if is_managed and not site:
         raise click.UsageError("--managed requires --site")
@@ -53,8 +55,10 @@ def _start(ctx: CLIContext, service: ProxyService) -> None:
     else:
         names = abbreviate_list([one.name for one in visitors]) if visitors else "nobody"
         ctx.screen.print_note(f"the list of {site} has {names}")
-    command = f"certmesh person allow PERSON {site}"
-    ctx.screen.print_note(f"to admit somebody, use the dashboard, or on the primary: {command}")
+    command = Command(f"certmesh person allow PERSON {site}")
+    ctx.screen.print_note(
+        t"to admit somebody, use the dashboard, or {on_host('the primary', command)}"
+    )
 
 
 def _warn_of_unknown_holders(ctx: CLIContext, names: Sequence[str]) -> None:

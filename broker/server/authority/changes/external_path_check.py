@@ -15,6 +15,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from broker.common.certfiles.pem import split_concatenated_der
 from broker.common.display.formatting import format_date
 from broker.common.errors import FileRejectedError, StorageError
+from broker.common.sentences import Command
 from broker.server.authority.keys.cross_certificate_status import MIN_CAPPED_LIFETIME_S
 from broker.server.rules.pki.chain import encode_public_key_info
 from broker.server.rules.pki.cross_sign import find_earliest_not_after
@@ -59,7 +60,10 @@ def require_external_chain_usable(
         domains = external.list_permitted_domains()
         raise FileRejectedError(
             f"the name constraints of {external.name} permit none of this mesh's domains",
-            hint=f"pass --domain {domains[0]} to `certmesh init` or `certmesh ca reissue`"
+            hint=(
+                t"pass --domain {domains[0]} to `{Command('certmesh init')}` or "
+                t"`{Command('certmesh ca reissue')}`"
+            )
             if domains
             else NEW_ROOT_HINT,
         )

@@ -14,6 +14,7 @@ from functools import partial
 from broker.common import errors
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
+from broker.common.sentences import Command
 from broker.server.authority.keys import root_key
 from broker.server.authority.keys.state import AuthorityState
 from broker.server.authority.keys.vault import StoredCA
@@ -206,8 +207,8 @@ def _require_root_key(
         verb = "renew" if isinstance(request, RenewIssuingCertificate) else "reissue"
         raise errors.ConflictError(
             f"cannot {verb} the CA certificate during a rollover",
-            hint="check its progress: certmesh ca rollover status; or abort it first: "
-            "certmesh ca rollover abort",
+            hint=t"check its progress: {Command('certmesh ca rollover status')}; or abort it "
+            t"first: {Command('certmesh ca rollover abort')}",
             reason=Reason.ROLLOVER_IN_PROGRESS,
         )
     return copies

@@ -23,6 +23,7 @@ from broker.common import errors
 from broker.common.display.formatting import format_datetime
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
+from broker.common.sentences import Command, Sentence, Wording
 from broker.server.authority.keys import inactive_ca_keys, recovery_kit, root_key
 from broker.server.authority.keys.key_slot_secret_files import (
     delete_slot_secret_file,
@@ -49,6 +50,7 @@ from broker.server.rules.pki.totp import build_otpauth_uri, format_totp_key
 from broker.wire.authority import key_slots
 from broker.wire.base import ErrorReply
 from broker.wire.codec import convert_error_to_reply, encode
+from broker.wire.command_spans import pack
 from broker.wire.events import CALockStateChanged, RosterSyncRequested
 from broker.wire.ids import Service
 from broker.wire.journal.facts import KeySlotAdded, KeySlotRemoved
@@ -115,7 +117,7 @@ def handle_remove_key_slot(
     slot = vault.sealed.find_slot(request.slot_id)
     if slot is None:
         raise errors.NotFoundError(
-            f"slot {request.slot_id[:64]!r} does not exist", hint="certmesh ca slot list"
+            f"slot {request.slot_id[:64]!r} does not exist", hint=Command("certmesh ca slot list")
         )
     inactive_ca_keys.require_slot_unused(authority.paths.authority, slot.slot_id)
     job = partial(slots.remove_slot, vault.sealed, request.passphrase, request.slot_id)
@@ -177,7 +179,7 @@ def _check_slot_kind_allowed(
     if kind == "recovery":
         raise errors.ConflictError(
             "a recovery slot needs a new recovery kit, which this request does not create",
-            hint="certmesh ca slot add recovery",
+            hint=Command("certmesh ca slot add recovery"),
         )
     if (
         kind in key_slots.UNATTENDED_SLOT_KINDS
@@ -185,12 +187,12 @@ def _check_slot_kind_allowed(
     ):
         raise errors.ForbiddenError(
             f"the policy does not allow unattended unlocking, which a {kind} slot provides",
-            hint="certmesh ca policy set unattended=true",
+            hint=Command("certmesh ca policy set unattended=true"),
         )
     if kind in {"credential", "totp"} and sealed.list_key_slots_of_kinds(kind):
         raise errors.ConflictError(
             f"a {kind} slot already exists",
-            hint="remove it first: certmesh ca slot list",
+            hint=t"remove it first: {Command('certmesh ca slot list')}",
             already=True,
         )
     return (
@@ -212,12 +214,12 @@ def _check_peer_may_hold_key_share(
     member = authority.ledger.member_by_host(peer)
     if member is None:
         raise errors.NotFoundError(
-            f"{peer[:64]!r} is not an active host", hint="certmesh host list"
+            f"{peer[:64]!r} is not an active host", hint=Command("certmesh host list")
         )
     if any(slot.peer_id == member.member_id for slot in sealed.list_key_slots_of_kinds("peer")):
         raise errors.ConflictError(
             f"a peer slot for {peer} already exists",
-            hint="remove that slot first: certmesh ca slot list",
+            hint=t"remove that slot first: {Command('certmesh ca slot list')}",
             already=True,
         )
     return member.host, member.member_id
@@ -354,7 +356,7 @@ def _apply_slot_removal(
     if authority.node.is_active_primary:
         batch.append(KeySlotRemoved(authority.node.host, slot.slot_id, slot.kind), change.operator)
     answer = key_slots.KeySlotChangeReply(
-        slot.slot_id, slot.kind, note=_format_slot_removed_notice(authority, slot)
+        slot.slot_id, slot.kind, **pack(note=_format_slot_removed_notice(authority, slot))
     )
     request_id = change.caller.request_id
     batch.store_reply(request_id, encode(ReplyEnvelope(request_id, answer))[1])
@@ -362,11 +364,11 @@ def _apply_slot_removal(
     batch.publish(CALockStateChanged(authority.keys.state))
 
 
-def _format_slot_removed_notice(authority: AuthorityState, slot: KeySlot) -> str:
+def _format_slot_removed_notice(authority: AuthorityState, slot: KeySlot) -> Wording:
     if slot.kind == "recovery":
-        return (
-            f"backups of {authority.node.host} fail until you make a new recovery kit: "
-            "certmesh ca slot add recovery"
+        return Sentence(
+            t"backups of {authority.node.host} fail until you make a new recovery kit: "
+            t"{Command('certmesh ca slot add recovery')}"
         )
     if slot.kind == "peer":
         return (

@@ -17,6 +17,7 @@ from broker.common.clock import boottime_ms
 from broker.common.display.root_key import KIT_LACKS_KEY
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
+from broker.common.sentences import Command, Sentence
 from broker.server.authority.keys import recovery_kit, root_key
 from broker.server.authority.keys import vault as vaults
 from broker.server.authority.keys.state import AuthorityState, KeySlotChange
@@ -33,6 +34,7 @@ from broker.server.rules.pki.authority import compute_sha256_fingerprint
 from broker.server.rules.pki.seal import unlock_ca_keys_with_passphrase
 from broker.server.rules.pki.seal_format import CASecretEncryptor, SealedKeys
 from broker.wire.authority.recovery_kit import NewKitReply, ReplaceKit, format_kit_id
+from broker.wire.command_spans import pack
 from broker.wire.ids import Service
 from broker.wire.journal.facts import KitReplaced
 from broker.wire.reasons import Reason
@@ -76,7 +78,7 @@ def replace_kit(
     if recovery_key == mesh.recovery_key or recovery_kit.is_revoked(authority.node, recovery_key):
         raise errors.ConflictError(
             f"recovery kit {format_kit_id(recovery_key)} has been used before",
-            hint="certmesh ca slot add recovery",
+            hint=Command("certmesh ca slot add recovery"),
         )
     job = partial(
         _prepare,
@@ -97,8 +99,8 @@ def _require_allowed(authority: AuthorityState) -> None:
     if (rollover := node.rollover()) is not None and rollover.phase == "trusting":
         raise errors.ConflictError(
             "cannot replace the recovery kit, because the old one opens the next CA of a rollover",
-            hint="repeat the command after: certmesh ca rollover abort; if the kit is only lost, "
-            "you can finish the rollover instead",
+            hint=t"repeat the command after: {Command('certmesh ca rollover abort')}; if the kit "
+            t"is only lost, you can finish the rollover instead",
             reason=Reason.ROLLOVER_IN_PROGRESS,
         )
     standby_levels.require_support(node, "a new recovery kit", KitReplaced)
@@ -157,8 +159,17 @@ def _complete(
     authority: AuthorityState, proposal: str, batch: Batch, change: KeySlotChange, outcome: object
 ) -> None:
     assert isinstance(outcome, _Replacement)
-    note = "" if outcome.has_root_key else f"{KIT_LACKS_KEY}: {root_key.advise_new_kit(authority)}"
-    reply = NewKitReply(format_kit_id(outcome.fact.recovery_key), outcome.slot_id, proposal, note)
+    note = (
+        ""
+        if outcome.has_root_key
+        else Sentence(t"{KIT_LACKS_KEY}: {root_key.advise_new_kit(authority)}")
+    )
+    reply = NewKitReply(
+        format_kit_id(outcome.fact.recovery_key),
+        outcome.slot_id,
+        proposal,
+        **pack(root_key_note=note),
+    )
     if proposal:
         key_changes.finish(authority, batch, change, reply)
         return

@@ -16,6 +16,7 @@ from msgspec import Meta
 from broker.common import errors
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
+from broker.common.sentences import Command
 from broker.server.authority.changes import key_slot_handlers
 from broker.server.authority.keys.key_slot_secret_files import read_slot_secret
 from broker.server.authority.keys.state import AuthorityState, KeySlotChange
@@ -234,7 +235,7 @@ def _limit_release_rate(
         raise errors.ThrottledError(
             f"{authority.node.host} has already released this key share {len(recent)} times in "
             "the last hour",
-            hint=f"wait {wait_s} s, or unlock with the passphrase: certmesh ca unlock",
+            hint=t"wait {wait_s} s, or unlock with the passphrase: {Command('certmesh ca unlock')}",
             retry_after_ms=wait_s * 1000,
         )
     return (*recent, now)

@@ -11,6 +11,7 @@ from functools import partial
 
 from broker.common import errors
 from broker.common.certfiles import ca_certificate
+from broker.common.sentences import Command, on_host
 from broker.server.authority.changes import issuer_renewal
 from broker.server.authority.keys.state import AuthorityState
 from broker.server.authority.keys.vault import StoredCA
@@ -122,8 +123,8 @@ def _require_root_constraints_allow_policy(vault: StoredCA, permitted: Policy) -
         options = rules.format_domain_and_network_options(names, networks)
         raise errors.PolicyRefusedError(
             f"the name constraints of this mesh's root exclude {', '.join((names + networks)[:8])}",
-            hint="replace the root, then install the new one on every device: certmesh ca "
-            f"rollover start {options}",
+            hint=t"replace the root, then install the new one on every device: "
+            t"{Command(f'certmesh ca rollover start {options}')}",
         )
 
 
@@ -155,12 +156,12 @@ def _require_policy_change_derivable_from_cert(
     networks = [net for net in policy.networks if net not in (*current.networks, *new_networks)]
     if names or networks:
         options = rules.format_domain_and_network_options(names, networks)
-        command = f"certmesh ca reissue {options}"
+        command = Command(f"certmesh ca reissue {options}")
     elif current.crl_url != policy.crl_url == limits.crl_url:
-        command = f"certmesh ca policy set crl_url={policy.crl_url}"
+        command = Command(f"certmesh ca policy set crl_url={policy.crl_url}")
     else:
         return
     raise errors.ConflictError(
         "part of this change affects only the policy, which a standby cannot change",
-        hint=f"first run on the primary: {command}",
+        hint=t"first run {on_host('the primary', command)}",
     )

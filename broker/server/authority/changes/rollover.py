@@ -14,6 +14,7 @@ from broker.common.certfiles.ca_certificate import (
 from broker.common.display.formatting import format_date, group_digits
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
+from broker.common.sentences import Command, Sentence, Wording
 from broker.common.text import truncate
 from broker.common.units import Millis, UnixSeconds
 from broker.server.authority.changes import rollover_readiness, ssh_rollover
@@ -53,8 +54,9 @@ from broker.wire.authority import rollover
 from broker.wire.authority.policy import PolicyPatch
 from broker.wire.base import ErrorReply
 from broker.wire.codec import convert_error_to_reply, encode
+from broker.wire.command_spans import pack
 from broker.wire.events import BundleChanged
-from broker.wire.ids import Host, Service, Text
+from broker.wire.ids import Host, Service
 from broker.wire.journal import facts
 from broker.wire.messages import ReplyEnvelope
 
@@ -159,7 +161,9 @@ def finish_rollover(
     key = require_next_ca_wrapping_key(authority, row.pin)
     lacking = rollover_readiness.list_standbys_without_next_ca_key(authority, row)
     readiness = rollover_readiness.compute_rollover_readiness(authority, row, caller.now)
-    advice = rollover_readiness.advise_on_standbys_lacking_next_key(authority, row, lacking)
+    advice: Wording = rollover_readiness.advise_on_standbys_lacking_next_key(
+        authority, row, lacking
+    )
     advice = advice or rollover_readiness.format_timer_member_advice(authority, readiness)
     phases.check_rollover_can_finish(
         readiness,
@@ -367,7 +371,7 @@ def _record_rollover_step(
 
 def _describe_effect_on_invites_and_joins(
     invites: int, patterns: list[str], pending: int, verb: str
-) -> Text:
+) -> Wording:
     """Describe how finishing the CA rollover affects unused invites and pending joins."""
     parts = []
     if invites:
@@ -385,7 +389,7 @@ def _describe_effect_on_invites_and_joins(
 
 
 def _build_rollover_view(
-    authority: AuthorityState, now: UnixSeconds, detail: Text = ""
+    authority: AuthorityState, now: UnixSeconds, detail: Wording = ""
 ) -> rollover.RolloverView:
     row = authority.node.rollover()
     mesh = authority.node.require_key_holder_role()
@@ -417,31 +421,37 @@ def _build_rollover_view(
         lacking=readiness.online_not_ready[: phases.HOSTS_IN_STATUS_MAX],
         away=readiness.offline_not_ready[: phases.HOSTS_IN_STATUS_MAX],
         standbys_lacking=lacking,
-        detail=detail or progress,
-        outside=_describe_impact_on_external_clients(authority, row),
         ssh_away=ssh_away[: phases.HOSTS_IN_STATUS_MAX],
-        ssh=ssh_rollover.describe_next_step(authority.node, row),
-        cut_off=_describe_clients_of_earlier_root(authority, row, now),
+        **pack(
+            detail=detail or progress,
+            outside=_describe_impact_on_external_clients(authority, row),
+            ssh=ssh_rollover.describe_next_step(authority.node, row),
+            cut_off=_describe_clients_of_earlier_root(authority, row, now),
+        ),
     )
 
 
 def _describe_clients_of_earlier_root(
     authority: AuthorityState, row: RolloverRow, now: int
-) -> Text:
+) -> Wording:
     """A root's path length allows one cross-certificate below it, so a chain spans one rollover."""
     earlier = authority.ledger.find_rollover_by_new_root_pin(row.retiring_pin)
     cross = authority.ledger.get_rollover_cross_certificate(row.retiring_pin)
     if earlier is None or not cross or find_earliest_not_after(cross) <= now:
         return ""
-    export = "certmesh ca export --next" if row.phase == "trusting" else "certmesh ca export"
-    return (
-        f"clients that still trust only the root from before {format_date(earlier.started_at)} "
-        f"(sha256 {group_digits(earlier.retiring_pin[:16])} ...) fail from `finish` on, until "
-        f"they have the new root: {export}"
+    export = (
+        Command("certmesh ca export --next")
+        if row.phase == "trusting"
+        else Command("certmesh ca export")
+    )
+    return Sentence(
+        t"clients that still trust only the root from before {format_date(earlier.started_at)} "
+        t"(sha256 {group_digits(earlier.retiring_pin[:16])} ...) fail from `finish` on, until "
+        t"they have the new root: {export}"
     )
 
 
-def _describe_impact_on_external_clients(authority: AuthorityState, row: RolloverRow) -> Text:
+def _describe_impact_on_external_clients(authority: AuthorityState, row: RolloverRow) -> Wording:
     """Describe how the rollover affects clients outside the mesh."""
     cross = authority.ledger.get_rollover_cross_certificate(row.pin)
     until = format_date(find_earliest_not_after(cross)) if cross else None
@@ -458,11 +468,11 @@ def _describe_rollover_progress(
     readiness: phases.RolloverReadiness,
     lacking: tuple[Host, ...],
     ssh_away: tuple[Host, ...],
-) -> Text:
+) -> Wording:
     if authority.node.is_active_primary and not has_ca_key(authority, row.pin):
-        return (
-            f"{authority.node.host} does not have the next CA key; for instructions, run: "
-            "certmesh ca rollover finish"
+        return Sentence(
+            t"{authority.node.host} does not have the next CA key; for instructions, run: "
+            t"{Command('certmesh ca rollover finish')}"
         )
     if prerequisite := rollover_readiness.advise_on_standbys_lacking_next_key(
         authority, row, lacking
@@ -477,5 +487,7 @@ def _describe_rollover_progress(
             "hosts receive the next root with the next bundle, and their services at the next "
             "renewal"
         )
-    is_ready = "all online hosts trust the next root: certmesh ca rollover finish"
+    is_ready = Sentence(
+        t"all online hosts trust the next root: {Command('certmesh ca rollover finish')}"
+    )
     return phases.OFFLINE_SSH_HOSTS_ADVICE if ssh_away else is_ready

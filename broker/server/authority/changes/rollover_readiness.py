@@ -5,6 +5,7 @@ from collections.abc import Iterable, Iterator
 from msgspec.structs import replace
 
 from broker.common.clock import boottime_ms
+from broker.common.sentences import Command, Sentence, Wording
 from broker.common.units import UnixSeconds
 from broker.server.authority.changes import ssh_rollover
 from broker.server.authority.keys import machine_key, rollover_phases
@@ -60,7 +61,7 @@ def list_standbys_without_next_ca_key(
 
 def advise_on_standbys_lacking_next_key(
     authority: AuthorityState, row: RolloverRow, lacking: tuple[Host, ...]
-) -> str:
+) -> Wording:
     """Return what the operator must do before the standbys in `lacking` can get the next CA key."""
     if outdated := find_outdated_standbys(authority, row, lacking):
         return rollover_phases.format_standby_upgrade_advice(outdated)
@@ -74,11 +75,14 @@ def advise_on_standbys_lacking_next_key(
 
 def format_timer_member_advice(
     authority: AuthorityState, readiness: rollover_phases.RolloverReadiness
-) -> str:
+) -> Wording:
     """Return advice if the CA rollover waits for a member that runs only periodically, or ""."""
     members = filter(None, map(authority.ledger.member_by_host, readiness.online_not_ready))
     if any(member.member_id in authority.node.presence.timer_ids for member in members):
-        return "wait for the next run of each timer member, or run on each of them: certmesh sync"
+        return Sentence(
+            t"wait for the next run of each timer member, or run "
+            t"{Command('certmesh sync', on='each of them')}"
+        )
     return ""
 
 
@@ -149,18 +153,20 @@ def format_guests_on_old_ca(authority: AuthorityState, row: RolloverRow, now: Un
 
 def explain_why_old_ca_is_not_retired(
     authority: AuthorityState, row: RolloverRow, now: UnixSeconds
-) -> str:
+) -> Wording:
     """Describe why the old CA cannot be retired yet, now that the new CA is signing."""
     if guests := format_guests_on_old_ca(authority, row, now):
-        return (
-            f"the old CA stays trusted while these still use its certificates: {guests}; renew "
-            "them, and install each new certificate at once, because the old ones are refused "
-            "when the last is renewed; to see how each renews: certmesh cert list --all"
+        return Sentence(
+            t"the old CA stays trusted while these still use its certificates: {guests}; renew "
+            t"them, and install each new certificate at once, because the old ones are refused "
+            t"when the last is renewed; to see how each renews: "
+            t"{Command('certmesh cert list --all')}"
         )
     if labels := ssh_rollover.list_holders_relying_on_ca(authority.node, row.retiring_pin, now):
-        return (
-            "the old CA stays trusted while its SSH certificates are in use "
-            f"({', '.join(labels[:GUESTS_LISTED_MAX])}); sign users' keys again: certmesh ssh sign"
+        return Sentence(
+            t"the old CA stays trusted while its SSH certificates are in use "
+            t"({', '.join(labels[:GUESTS_LISTED_MAX])}); sign users' keys again: "
+            t"{Command('certmesh ssh sign')}"
         )
     return "the old CA retires automatically once no host uses its certificates"
 

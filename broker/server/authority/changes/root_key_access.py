@@ -10,6 +10,7 @@ from broker.common import errors
 from broker.common.display.root_key import SHARE_COMMAND
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
+from broker.common.sentences import Command
 from broker.server.authority.keys import root_key
 from broker.server.authority.keys import vault as vaults
 from broker.server.authority.keys.state import AuthorityState, KeySlotChange
@@ -47,7 +48,7 @@ def set_access(
     if (rollover := authority.node.rollover()) is not None and rollover.phase == "trusting":
         raise errors.ConflictError(
             "this root is about to be replaced",
-            hint="repeat the command after: certmesh ca rollover finish (or abort)",
+            hint=t"repeat the command after: {Command('certmesh ca rollover finish')} (or abort)",
             reason=Reason.ROLLOVER_IN_PROGRESS,
         )
     copies = root_key.require_copies(authority, vault, has_kit=True)
@@ -80,7 +81,7 @@ def _erase(copies: root_key.RootKeyCopies, kit: str) -> seal.SealedKeys:
     if not copies.shared:
         raise errors.ConflictError(
             "the root key is not shared, so this host's copy may be the only one",
-            hint=f"first run: {SHARE_COMMAND}",
+            hint=t"first run: {SHARE_COMMAND}",
         )
     vault = copies.vault
     shared_root_key.decrypt(copies.shared, vault.root, vault.sealed, parse_recovery_secret(kit))

@@ -2,6 +2,7 @@
 
 from itertools import islice
 
+from broker.common.sentences import Command, Sentence, Wording
 from broker.server.authority.keys.rollover_phases import RolloverReadiness
 from broker.server.authority.keys.state import AuthorityState
 from broker.server.authority.revocation.ssh_trust import is_ssh_ca_key_revoked
@@ -30,15 +31,16 @@ def member_trusts_ca(node: NodeState, member_id: str, pin: str) -> bool:
 
 def format_host_advice(
     authority: AuthorityState, row: RolloverRow, readiness: RolloverReadiness
-) -> str:
+) -> Wording:
     """Return advice for online members whose SSH configuration lacks the next CA, or ""."""
     members = filter(None, map(authority.ledger.member_by_host, readiness.online_not_ready))
     waiting = (
         m.host for m in members if not member_trusts_ca(authority.node, m.member_id, row.pin)
     )
     hosts = ", ".join(islice(waiting, HOSTS_LISTED_MAX))
-    return (
-        hosts and f"starting with {hosts}, on each host with SSH enabled: sudo certmesh ssh enable"
+    return hosts and Sentence(
+        t"starting with {hosts}, "
+        t"{Command('sudo certmesh ssh enable', on='each host with SSH enabled')}"
     )
 
 
@@ -71,27 +73,29 @@ def _is_ready_for_ca(node: NodeState, member_id: str, pin: str, now: int) -> boo
     return not any(r.is_valid(now) for r in node.ledger.list_ssh_certificates_of_holder(member_id))
 
 
-def describe_next_step(node: NodeState, row: RolloverRow) -> str:
+def describe_next_step(node: NodeState, row: RolloverRow) -> Wording:
     """Say what the operator must still do about SSH, apart from the hosts that `finish` awaits."""
     ledger = node.ledger
     pin = row.retiring_pin
     if pin not in ledger.list_ssh_authorities():
         return ""
     if row.phase == "trusting":
-        return (
-            "before the switch, give laptops and other SSH clients without a node the output of: "
-            "certmesh ssh export known-hosts; for such servers: certmesh ssh export user-ca"
+        return Sentence(
+            t"before the switch, give laptops and other SSH clients without a node the output of: "
+            t"{Command('certmesh ssh export known-hosts')}; for such servers: "
+            t"{Command('certmesh ssh export user-ca')}"
         )
     if row.phase != "switched" or is_ssh_ca_key_revoked(ledger, pin, "host"):
         return ""
     if ledger.is_ssh_authority_retired(pin):
-        return (
-            "nobody needs the old SSH CA now; end its access: certmesh ssh revoke-ca; on each host "
-            "that still lists it: sudo certmesh ssh enable"
+        return Sentence(
+            t"nobody needs the old SSH CA now; end its access: "
+            t"{Command('certmesh ssh revoke-ca')}; "
+            t"{Command('sudo certmesh ssh enable', on='each host that still lists it')}"
         )
-    return (
-        "hosts still accept the old SSH CA; sign users' keys again, then end its access: certmesh "
-        "ssh revoke-ca"
+    return Sentence(
+        t"hosts still accept the old SSH CA; sign users' keys again, then end its access: "
+        t"{Command('certmesh ssh revoke-ca')}"
     )
 
 

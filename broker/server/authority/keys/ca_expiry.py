@@ -3,6 +3,7 @@
 import msgspec
 
 from broker.common.display import thresholds
+from broker.common.sentences import Wording
 from broker.common.units import UnixSeconds
 from broker.server.authority.keys import cross_certificate_status, root_key
 from broker.server.authority.keys.state import AuthorityState
@@ -22,8 +23,8 @@ class CAExpiryWarning(msgspec.Struct, frozen=True):
     action: Action
 
     @property
-    def command(self) -> str:
-        return self.action.text
+    def command(self) -> Wording:
+        return self.action.marked_text
 
 
 def build_issuing_ca_warning(authority: AuthorityState, now: UnixSeconds) -> CAExpiryWarning | None:

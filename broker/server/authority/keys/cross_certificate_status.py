@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from broker.common.certfiles.ca_certificate import has_critical_name_constraints
 from broker.common.certfiles.contents import read_subject
 from broker.common.certfiles.pem import split_concatenated_der
+from broker.common.sentences import Command
 from broker.common.text import replace_unprintable
 from broker.common.units import UnixSeconds
 from broker.server.authority.keys.state import AuthorityState
@@ -14,7 +15,7 @@ from broker.server.ledger.rows import MeshRow
 from broker.server.rules.pki.chain import parse_der_certificate
 from broker.server.rules.pki.external_constraints import ExternalChain
 from broker.server.rules.pki.external_root import has_path_length_constraint
-from broker.wire.monitoring.problems import Problem, ProblemCode
+from broker.wire.monitoring.problems import Problem, ProblemCode, build_warning
 
 MIN_CAPPED_LIFETIME_S = 30 * 86_400
 """Leaf certificates are shortened to expire with the cross-signature, but never below this."""
@@ -62,10 +63,10 @@ def list_chain_compatibility_warnings(
     issuing = parse_der_certificate(vault.issuing)
     if has_critical_name_constraints(root) and not has_critical_name_constraints(issuing):
         warnings.append(
-            Problem(
+            build_warning(
                 ProblemCode.CA_CONSTRAINTS_CRITICAL,
-                "the root's name constraints are still critical, so Mbed TLS cannot load it; to "
-                "replace it: certmesh ca rollover start",
+                t"the root's name constraints are still critical, so Mbed TLS cannot load it; to "
+                t"replace it: {Command('certmesh ca rollover start')}",
             )
         )
     if chain := find_last_expiring_external_chain(authority):

@@ -3,6 +3,7 @@
 import contextlib
 
 from broker.common.errors import CALockedError, LedgerDamagedError
+from broker.common.sentences import Command
 from broker.server.authority.keys.rollover_keys import get_inactive_ca_wrapping_key
 from broker.server.authority.keys.state import AuthorityState
 from broker.server.engine.core.batch import Batch
@@ -25,7 +26,7 @@ def get_totp_enrollment_secret(authority: AuthorityState) -> bytes:
     unlocked = authority.keys.opened
     if unlocked is None:
         raise CALockedError(
-            f"the CA key on {authority.node.host} is locked", hint="certmesh ca unlock"
+            f"the CA key on {authority.node.host} is locked", hint=Command("certmesh ca unlock")
         )
     if not any(mesh.totp_box):
         return authority.keys.totp_secret
@@ -45,8 +46,8 @@ def get_totp_enrollment_secret(authority: AuthorityState) -> bytes:
     if secret is None:
         raise LedgerDamagedError(
             "cannot decrypt the enrollment secret in the journal with this host's keys",
-            hint="set a new secret: certmesh enrollment rotate-totp; invites still work "
-            "in the meantime",
+            hint=t"set a new secret: {Command('certmesh enrollment rotate-totp')}; invites still "
+            t"work in the meantime",
         )
     return secret
 

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from broker.common import path_checks
 from broker.common.errors import ConflictError, LedgerDamagedError, StorageError
 from broker.common.runtime.files import fsync_directory
+from broker.common.sentences import Command
 from broker.server.authority.keys.vault import (
     StoredCA,
     get_inactive_ca_directory,
@@ -155,8 +156,8 @@ def require_slot_unused(directory: Path, slot_id: str) -> None:
             raise ConflictError(
                 "this is the only passphrase slot that unlocks the root key of the inactive CA "
                 f"{pin}",
-                hint="first finish or abort the rollover, or wait until the old CA has retired: "
-                "certmesh ca rollover status",
+                hint=t"first finish or abort the rollover, or wait until the old CA has retired: "
+                t"{Command('certmesh ca rollover status')}",
             )
 
 

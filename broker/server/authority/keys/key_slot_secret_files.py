@@ -13,6 +13,7 @@ from broker.common.errors import LedgerDamagedError
 from broker.common.runtime.files import fsync_directory
 from broker.common.runtime.paths import Paths
 from broker.common.runtime.secret_file import GROUP_READABLE_MASK, read_private_file
+from broker.common.sentences import Command
 from broker.server.authority.keys.vault import read_key_slot_secret, write_key_slot_secret
 from broker.server.rules.pki.seal_format import CREDENTIAL_BYTES, KeySlot, SealedKeys
 
@@ -127,6 +128,6 @@ def _require_secret_length(path: Path, secret: bytes) -> bytes:
     if len(secret) != CREDENTIAL_BYTES:
         raise LedgerDamagedError(
             f"{path} is damaged: expected {CREDENTIAL_BYTES} bytes",
-            hint="unlock with the passphrase: certmesh ca unlock",
+            hint=t"unlock with the passphrase: {Command('certmesh ca unlock')}",
         )
     return secret

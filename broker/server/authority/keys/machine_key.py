@@ -18,6 +18,7 @@ from functools import partial
 
 from broker.common import errors
 from broker.common.runtime.secret_file import read_private_file
+from broker.common.sentences import Command, Sentence, Wording
 from broker.common.units import UnixSeconds
 from broker.server.authority.keys.state import AuthorityState
 from broker.server.authority.keys.vault import write_key_slot_secret
@@ -93,7 +94,7 @@ def verify_machine_key_signature(
     ):
         raise errors.BadCredentialError(
             f"the request was not signed with the machine key registered for {member.host}",
-            hint=f"if its disk was replaced: {_format_renominate_standby_hint(member)}",
+            hint=t"if its disk was replaced: {_format_renominate_standby_hint(member)}",
         )
 
 
@@ -156,7 +157,7 @@ def reject_possibly_impersonated_member(
         raise errors.NotAMemberError(
             f"a certificate for {member.host} was issued by {suspect[0]}, which has since been "
             "revoked, so it may be in an attacker's hands",
-            hint=f"on the CA: certmesh invite create {member.host} --rejoin",
+            hint=Command(f"certmesh invite create {member.host} --rejoin", on="the CA"),
         )
 
 
@@ -187,8 +188,11 @@ def _may_standby_be_impostor(
     )
 
 
-def _format_renominate_standby_hint(member: MemberRow) -> str:
-    return f"certmesh standby remove {member.host}, then certmesh standby nominate {member.host}"
+def _format_renominate_standby_hint(member: MemberRow) -> Wording:
+    return Sentence(
+        t"{Command(f'certmesh standby remove {member.host}')}, then "
+        t"{Command(f'certmesh standby nominate {member.host}')}"
+    )
 
 
 def _load_or_create_machine_key(authority: AuthorityState) -> bytes:

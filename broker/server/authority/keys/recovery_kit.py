@@ -13,6 +13,7 @@ from broker.common import errors
 from broker.common.clock import wall_clock_s
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
+from broker.common.sentences import Command, Sentence
 from broker.server.authority.keys import vault as vaults
 from broker.server.authority.keys.state import AuthorityState
 from broker.server.engine.core.batch import Batch
@@ -39,7 +40,9 @@ def require_unrevoked(node: NodeState, mesh: MeshRow) -> None:
         raise errors.ConflictError(
             f"recovery kit {format_kit_id(mesh.recovery_key)} was replaced, but {node.host} has "
             "no record of the new one",
-            hint=_format_command(node) if node.role == "primary" else "certmesh standby sync",
+            hint=_format_command(node)
+            if node.role == "primary"
+            else Command("certmesh standby sync"),
         )
 
 
@@ -59,7 +62,7 @@ def require_usable(authority: AuthorityState, mesh: MeshRow) -> None:
     if authority.keys.opened is None and _is_slot_wanted(authority, kit):
         raise errors.ConflictError(
             f"{node.host} cannot switch to the new recovery kit while its CA key is locked",
-            hint=f"certmesh ca unlock, on {node.host}",
+            hint=Command("certmesh ca unlock", on=node.host, host_last=True),
         )
     raise errors.ConflictError(
         f"the recovery kit does not unlock the CA key on {node.host}, so it could not restore a "
@@ -113,6 +116,8 @@ def _is_slot_wanted(authority: AuthorityState, kit: str) -> bool:
     return bool(kit) and authority.ledger.get_local_value(LOCAL_REMOVED) != kit.encode()
 
 
-def _format_command(node: NodeState) -> str:
+def _format_command(node: NodeState) -> Sentence:
     primary = node.get_remote_primary_endpoint()
-    return "certmesh ca slot add recovery" + (f", on {primary.host}" if primary else "")
+    return Command(
+        "certmesh ca slot add recovery", on=primary.host if primary else "", host_last=True
+    )

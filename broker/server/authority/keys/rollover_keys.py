@@ -9,6 +9,7 @@ same way, because that CA's CRL and OCSP responses must still be signed.
 import os
 
 from broker.common.errors import ConflictError, LedgerDamagedError
+from broker.common.sentences import Command
 from broker.common.units import Millis, compute_backoff_ms
 from broker.server.authority.keys import inactive_ca_keys
 from broker.server.authority.keys.key_slot_secret_files import read_local_key_slot_secrets
@@ -138,8 +139,8 @@ def require_next_ca_wrapping_key(authority: AuthorityState, pin: str) -> bytes:
         raise ConflictError(
             f"{authority.node.host} does not have the next CA key: it became primary before "
             "fetching it",
-            hint="on the host that started the rollover: certmesh standby promote; or run: "
-            "certmesh ca rollover abort, then start a new rollover",
+            hint=t"{Command('certmesh standby promote', on='the host that started the rollover')}; "
+            t"or run: {Command('certmesh ca rollover abort')}, then start a new rollover",
         )
     return key
 
@@ -162,7 +163,7 @@ def export_for_standby(
     if lacks_retiring_key(authority):
         raise ConflictError(
             f"{authority.node.host} does not have the retiring CA's key either",
-            hint="on a standby from before the rollover: certmesh standby promote",
+            hint=Command("certmesh standby promote", on="a standby from before the rollover"),
         )
     key = require_next_ca_wrapping_key(authority, pin)
     assert vault is not None

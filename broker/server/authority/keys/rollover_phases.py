@@ -15,10 +15,11 @@ from functools import partial
 import msgspec
 
 from broker.common.errors import ConflictError
+from broker.common.sentences import Command, Sentence, Wording
 from broker.common.text import abbreviate_list
 from broker.common.units import UnixSeconds
 from broker.wire.authority.rollover import RolloverPhase
-from broker.wire.ids import Host, Text
+from broker.wire.ids import Host
 from broker.wire.reasons import Reason
 
 ONLINE_WINDOW_MIN_S = 60
@@ -27,9 +28,10 @@ MISSED_HEARTBEATS_MAX = 3
 HOSTS_IN_STATUS_MAX = 200
 _format_hosts = partial(abbreviate_list, limit=10)
 """Maximum number of hosts named in an error message; the status lists all of them."""
-OFFLINE_SSH_HOSTS_ADVICE = (
-    "start the offline SSH hosts, then on each of them: sudo certmesh ssh enable; if you can log "
-    "in to them without a certificate: certmesh ca rollover finish --force"
+OFFLINE_SSH_HOSTS_ADVICE = Sentence(
+    t"start the offline SSH hosts, then {Command('sudo certmesh ssh enable', on='each of them')}; "
+    t"if you can log in to them without a certificate: "
+    t"{Command('certmesh ca rollover finish --force')}"
 )
 NEXT_KEY = "the next key"
 
@@ -51,18 +53,26 @@ TRANSITIONS: dict[tuple[RolloverPhase, RolloverStep], RolloverPhase] = {
 }
 """All legal transitions. Any other step is rejected and changes nothing."""
 
-_STEP_ERRORS: dict[tuple[RolloverPhase, RolloverStep], tuple[str, str]] = {
+_STEP_ERRORS: dict[tuple[RolloverPhase, RolloverStep], tuple[str, Wording]] = {
     ("trusting", RolloverStep.START): (
         "a rollover is already in progress",
-        "finish or abort it first; to see its progress, run: certmesh ca rollover status",
+        Sentence(
+            t"finish or abort it first; to see its progress, run: "
+            t"{Command('certmesh ca rollover status')}"
+        ),
     ),
     ("switched", RolloverStep.START): (
         "the previous rollover is not complete: certificates from the old CA are still in use",
-        "renew or revoke them first; to list them, run: certmesh ca rollover status",
+        Sentence(
+            t"renew or revoke them first; to list them, run: "
+            t"{Command('certmesh ca rollover status')}"
+        ),
     ),
     ("switched", RolloverStep.FINISH): (
         "the new CA is already active",
-        "the old CA retires automatically; see: certmesh ca rollover status",
+        Sentence(
+            t"the old CA retires automatically; see: {Command('certmesh ca rollover status')}"
+        ),
     ),
     ("switched", RolloverStep.ABORT): (
         "cannot abort the rollover: the new CA is already active and its certificates are in use",
@@ -77,7 +87,7 @@ _ALREADY_DONE = frozenset(
     }
 )
 """Steps whose result is already in place, so that a rerun script can continue."""
-_NO_ROLLOVER_ERROR = ("no rollover is in progress", "certmesh ca rollover start")
+_NO_ROLLOVER_ERROR = ("no rollover is in progress", Command("certmesh ca rollover start"))
 
 
 def get_next_rollover_phase(phase: RolloverPhase, step: RolloverStep) -> RolloverPhase:
@@ -155,7 +165,7 @@ def format_standby_upgrade_advice(outdated: tuple[Host, ...]) -> str:
     return f"{_format_hosts(outdated)} {runs} too old to fetch the next CA key: upgrade {it}"
 
 
-def format_renominate_standby_advice(unknown: tuple[Host, ...]) -> str:
+def format_renominate_standby_advice(unknown: tuple[Host, ...]) -> Wording:
     """Return advice to remove and re-add standbys whose identity cannot be verified.
 
     These standbys had no machine key registered before the CA rollover started.
@@ -163,10 +173,10 @@ def format_renominate_standby_advice(unknown: tuple[Host, ...]) -> str:
     if not unknown:
         return ""
     host = unknown[0]
-    return (
-        f"cannot verify the identity of standby {_format_hosts(unknown)}: certmesh "
-        "standby remove "
-        f"{host}, then certmesh standby nominate {host}"
+    return Sentence(
+        t"cannot verify the identity of standby {_format_hosts(unknown)}: "
+        t"{Command(f'certmesh standby remove {host}')}, then "
+        t"{Command(f'certmesh standby nominate {host}')}"
     )
 
 
@@ -185,14 +195,14 @@ def check_rollover_can_start(unknown: tuple[Host, ...]) -> None:
             "next CA key "
             "could be "
             "sent to an attacker",
-            hint="start and upgrade the standby, which then registers its machine key; "
-            f"if that does not help: certmesh standby remove {unknown[0]}",
+            hint=t"start and upgrade the standby, which then registers its machine key; if that "
+            t"does not help: {Command(f'certmesh standby remove {unknown[0]}')}",
             reason=Reason.ROLLOVER_STANDBY_UNVERIFIED,
         )
 
 
 def check_rollover_can_finish(
-    readiness: RolloverReadiness, standbys_lacking: tuple[Host, ...], prerequisite: str = ""
+    readiness: RolloverReadiness, standbys_lacking: tuple[Host, ...], prerequisite: Wording = ""
 ) -> None:
     """Reject a switch to the next CA that would lock out an online member.
 
@@ -220,8 +230,9 @@ def check_rollover_can_finish(
     if parts:
         raise ConflictError(
             "; ".join(parts),
-            hint=f"{prerequisite or 'retry later'}; if a host is permanently offline: certmesh "
-            "standby remove HOST, if it is a standby; then: certmesh host revoke HOST",
+            hint=t"{prerequisite or 'retry later'}; if a host is permanently offline: "
+            t"{Command('certmesh standby remove HOST')}, if it is a standby; then: "
+            t"{Command('certmesh host revoke HOST')}",
         )
 
 
@@ -237,7 +248,7 @@ def check_no_ssh_host_is_cut_off(offline: tuple[Host, ...]) -> None:
 
 def describe_impact_on_non_mesh_clients(
     phase: RolloverPhase, until: str | None, *, all_clients_accept: bool
-) -> Text:
+) -> Wording:
     """Describe how a rollover affects browsers, phones and other clients outside the mesh.
 
     `until` is the date the old root expires, if it has cross-signed the next root.
@@ -245,21 +256,21 @@ def describe_impact_on_non_mesh_clients(
     accept the cross-signed chain.
     """
     switched = phase == "switched"
-    export = "certmesh ca export" if switched else "certmesh ca export --next"
+    export = Command("certmesh ca export") if switched else Command("certmesh ca export --next")
     if until is None:
         deadline = (
             ("now (their connections have failed since `finish`)")
             if switched
             else "before `finish`"
         )
-        return (
-            f"browsers, phones and other external clients need the next root {deadline}: {export}"
+        return Sentence(
+            t"browsers, phones and other external clients need the next root {deadline}: {export}"
         )
     summary = f"clients that trust only the old root keep working until {until} or another rollover"
     if all_clients_accept:
-        return f"{summary}; distribute the new root before then: {export}"
+        return Sentence(t"{summary}; distribute the new root before then: {export}")
     when = "now" if switched else "before `finish`"
-    return f"{summary}, but Go and GnuTLS clients need the next root {when}: {export}"
+    return Sentence(t"{summary}, but Go and GnuTLS clients need the next root {when}: {export}")
 
 
 class TrustAnchors(msgspec.Struct, frozen=True):

@@ -12,6 +12,7 @@ import msgspec
 
 from broker.common import errors
 from broker.common.display import root_key as text
+from broker.common.sentences import Command, Sentence, Wording
 from broker.server.authority.keys.state import AuthorityState
 from broker.server.authority.keys.vault import StoredCA, find_sealed_root_key
 from broker.server.engine.core.batch import Batch
@@ -23,6 +24,7 @@ from broker.server.rules.pki.authority import compute_sha256_fingerprint
 from broker.server.rules.pki.recovery_kit import parse_recovery_secret
 from broker.wire.authority.root_key import DeclineRootKey, RootKeySharing, ShareRootKey
 from broker.wire.base import Ack
+from broker.wire.command_spans import pack
 from broker.wire.ids import Service
 from broker.wire.journal import facts
 from broker.wire.monitoring.problems import HealthProblem, ProblemCode
@@ -69,10 +71,12 @@ def require_copies(authority: AuthorityState, vault: StoredCA, *, has_kit: bool)
     if host == here or (opens_with_kit and has_kit):
         return copies
     if opens_with_kit:
-        elsewhere = f", or with the passphrase on {host}" if host else f"; {text.ADD_PASSPHRASE}"
+        elsewhere = (
+            f", or with the passphrase on {host}" if host else Sentence(t"; {text.ADD_PASSPHRASE}")
+        )
         raise errors.NotFoundError(
             f"on {here}, only the recovery kit opens the root key",
-            hint=f"repeat the command with --kit-file PATH{elsewhere}",
+            hint=t"repeat the command with --kit-file PATH{elsewhere}",
         )
     if host:
         raise errors.NotFoundError(
@@ -147,14 +151,14 @@ def _find_founder(authority: AuthorityState) -> str:
     return ""
 
 
-def format_reminder(authority: AuthorityState) -> str:
+def format_reminder(authority: AuthorityState) -> Wording:
     """Return the note for `status` if the root key is lost, or at risk without a decision."""
     sharing = get_sharing(authority)
     if sharing not in {"undecided", "declined"}:
         return ""
     host = find_host(authority)
     if _is_shared_for_old_kit_only(authority):
-        return "" if host else f"{text.KIT_LACKS_KEY}; {advise_new_kit(authority)}"
+        return "" if host else Sentence(t"{text.KIT_LACKS_KEY}; {advise_new_kit(authority)}")
     if host and (sharing == "declined" or len(authority.ledger.list_ca_key_holders()) == 1):
         return ""
     return text.format_reminder(host, sharing)
@@ -164,13 +168,18 @@ def iter_problems(authority: AuthorityState) -> Iterator[HealthProblem]:
     """Warn of a new kit that lacks the root key, while a key holder can still supply it."""
     if _is_shared_for_old_kit_only(authority) and find_host(authority):
         remedy = advise_new_kit(authority)
-        yield HealthProblem(ProblemCode.KIT_LACKS_ROOT_KEY, text.KIT_LACKS_KEY, remedy=remedy)
+        yield HealthProblem(
+            ProblemCode.KIT_LACKS_ROOT_KEY, **pack(text=text.KIT_LACKS_KEY, remedy=remedy)
+        )
 
 
-def advise_new_kit(authority: AuthorityState) -> str:
+def advise_new_kit(authority: AuthorityState) -> Wording:
     """Return how to give the root key to a kit that was made without it."""
     if host := find_host(authority):
-        return f"with the new kit and the passphrase, run {text.SHARE_COMMAND}, on {host}"
+        return Sentence(
+            t"with the new kit and the passphrase, run "
+            t"{Command(text.SHARE_COMMAND.text, on=host, host_last=True)}"
+        )
     if (mesh := authority.node.get_mesh_row()) and authority.ledger.list_shared_root_keys(mesh.pin):
         return text.USE_OLD_KIT
     return text.advise("", "undecided")
@@ -229,7 +238,7 @@ def share(authority: AuthorityState, batch: Batch, _caller: Caller, request: Sha
     if (rollover := authority.node.rollover()) is not None and rollover.phase == "trusting":
         raise errors.ConflictError(
             "this root is about to be replaced",
-            hint="repeat the command after: certmesh ca rollover finish (or abort)",
+            hint=t"repeat the command after: {Command('certmesh ca rollover finish')} (or abort)",
             reason=Reason.ROLLOVER_IN_PROGRESS,
         )
     copy = request.sealed_root_key

@@ -9,6 +9,7 @@ from collections.abc import Callable
 import msgspec
 
 from broker.common.errors import CALockedError
+from broker.common.sentences import Command
 from broker.common.units import Millis, UnixSeconds
 from broker.server.authority.keys.vault import StoredCA
 from broker.server.engine.core.batch import Batch
@@ -203,5 +204,5 @@ class AuthorityState(Subsystem):
         mesh = self.node.require_active_primary_role()
         if self.keys.issuer is None:
             detail = f"the CA key on {self.node.host} is locked"
-            raise CALockedError(detail, hint="certmesh ca unlock")
+            raise CALockedError(detail, hint=Command("certmesh ca unlock"))
         return mesh, self.keys.issuer

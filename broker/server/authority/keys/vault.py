@@ -32,6 +32,7 @@ from broker.common.runtime.files import (
     write_atomic,
 )
 from broker.common.runtime.secret_file import read_private_file
+from broker.common.sentences import Command
 from broker.server.rules.pki import authority
 from broker.server.rules.pki.chain import check_is_ca, check_issued_by, parse_der_certificate
 from broker.server.rules.pki.seal import CREDENTIAL_BYTES, SEAL_VERSION, SealedKeys
@@ -226,9 +227,10 @@ def read_key_slot_secret(path: Path) -> bytes | None:
     if len(secret) != CREDENTIAL_BYTES:
         raise errors.LedgerDamagedError(
             f"{path} is damaged: it has {len(secret)} bytes instead of {CREDENTIAL_BYTES}",
-            hint="to unlock until the next restart: certmesh ca unlock; to replace the "
-            "credential: certmesh ca slot list, certmesh ca slot remove ID, "
-            "certmesh ca slot add credential",
+            hint=t"to unlock until the next restart: {Command('certmesh ca unlock')}; to replace "
+            t"the credential: {Command('certmesh ca slot list')}, "
+            t"{Command('certmesh ca slot remove ID')}, "
+            t"{Command('certmesh ca slot add credential')}",
         )
     return secret
 
@@ -330,7 +332,7 @@ def _is_nonempty_directory(directory: Path) -> bool:
 def _build_ca_already_exists_error(directory: Path) -> errors.MeshExistsError:
     return errors.MeshExistsError(
         f"{directory} already contains a certificate authority; nothing was changed",
-        hint="run `certmesh ca show` to see it",
+        hint=t"run `{Command('certmesh ca show')}` to see it",
     )
 
 

@@ -8,6 +8,7 @@ leaves or joins again.
 from collections.abc import Iterable, Sequence
 
 from broker.common.errors import NameNotAllowedError, WithheldError
+from broker.common.sentences import Command, Sentence, Wording
 from broker.server.authority.names import name_registry
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
@@ -51,14 +52,14 @@ def require_grantable(node: NodeState, domains: Sequence[str], *, held: int = 0)
     if held + len(domains) > DOMAINS_MAX:
         raise NameNotAllowedError(
             f"a host can have at most {DOMAINS_MAX} domains",
-            hint="withdraw one first: certmesh host names HOST --remove-below DOMAIN",
+            hint=t"withdraw one first: {Command('certmesh host names HOST --remove-below DOMAIN')}",
         )
     permitted = [name.removeprefix(rules.WILDCARD_PREFIX) for name in mesh.policy.names]
     for domain in domains:
         if not _is_within(domain, permitted):
             raise NameNotAllowedError(
                 f"the domain {domain} is not allowed by this mesh's policy",
-                hint=f"{rules.REISSUE_REMEDY} --domain {domain}",
+                hint=t"{rules.REISSUE_REMEDY} --domain {domain}",
             )
         is_subdomain = _is_within(domain.partition(".")[2], permitted)
         if not is_subdomain and not _is_within(domain, rules.PRIVATE_DOMAINS):
@@ -111,7 +112,7 @@ def get_domain(name: str) -> str:
 
 def find_objection(
     node: NodeState, caller: Caller, member: MemberRow, label: str, names: Sequence[str]
-) -> str:
+) -> Wording:
     """Return why a member needs an approval for these server names, or "" if it may take them.
 
     `label` is that of the service if it is new. The names must have passed the usual checks.
@@ -133,7 +134,7 @@ def find_objection(
     except WithheldError:
         return "another key holder may be the primary too"
     if gaps.find_open(ledger):
-        return "the CA may have lost records (see certmesh review list)"
+        return Sentence(t"the CA may have lost records (see {Command('certmesh review list')})")
     if label and _is_invited(ledger, label, caller.now):
         return f"an open invite is for a host named {label}"
     objections = (_find_earlier_claim(ledger, mesh, member, name, caller.now) for name in names)

@@ -3,6 +3,7 @@
 import shlex
 from typing import Literal
 
+from broker.common.sentences import Command, Sentence
 from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.rows import GuestRow
 
@@ -23,8 +24,8 @@ def describe(ledger: Ledger, guest: GuestRow) -> str:
     return f"service {guest.service} on {host}" if host else f"device {guest.label}"
 
 
-def format_command(ledger: Ledger, guest: GuestRow, action: Action, name: str = "NAME") -> str:
-    return f"certmesh {format_arguments(ledger, guest, action, name)}"
+def format_command(ledger: Ledger, guest: GuestRow, action: Action, name: str = "NAME") -> Sentence:
+    return Command(f"certmesh {format_arguments(ledger, guest, action, name)}")
 
 
 def format_arguments(ledger: Ledger, guest: GuestRow, action: Action, name: str = "NAME") -> str:

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator
 
 import msgspec
 
+from broker.common.sentences import Command
 from broker.common.text import abbreviate_list
 from broker.server.authority.keys.state import AuthorityState
 from broker.server.authority.names import name_registry
@@ -18,7 +19,7 @@ from broker.server.ledger.rows import MemberRow, MeshRow
 from broker.server.rules.policy.names import is_permitted_san, make_host_domain_name
 from broker.wire.hostname import SANS_MAX
 from broker.wire.journal.facts import MemberRenamed
-from broker.wire.monitoring.problems import Problem, ProblemCode
+from broker.wire.monitoring.problems import Problem, ProblemCode, build_warning
 
 SKIPPED_SHOWN = 5
 
@@ -32,10 +33,10 @@ class HostDomainChange(msgspec.Struct, frozen=True):
     def iter_warnings(self) -> Iterator[Problem]:
         if self.skipped:
             names = abbreviate_list(self.skipped, SKIPPED_SHOWN)
-            yield Problem(
+            yield build_warning(
                 ProblemCode.POLICY_NAMES_SKIPPED,
-                f"not added, because the name is taken or the certificate is full: "
-                f"{names}; to add one later: certmesh host names HOST --add NAME",
+                t"not added, because the name is taken or the certificate is full: {names}; to "
+                t"add one later: {Command('certmesh host names HOST --add NAME')}",
             )
 
 

@@ -9,7 +9,7 @@ from broker.server.authority.names import owners
 from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.rows import GuestRow
 from broker.wire.journal.facts import AccessEnded
-from broker.wire.monitoring.problems import Problem, ProblemCode
+from broker.wire.monitoring.problems import Problem, ProblemCode, build_warning
 
 
 def has_other_owner(ledger: Ledger, label: str, person: str) -> bool:
@@ -61,4 +61,4 @@ def _warn(label: str, earlier: str) -> tuple[Problem, ...]:
         "it now admits this device, so take the name out of that URL, or revoke the device and "
         "choose another name"
     )
-    return (Problem(ProblemCode.GUEST_NAME_REUSED, text, label),)
+    return (build_warning(ProblemCode.GUEST_NAME_REUSED, text, label),)

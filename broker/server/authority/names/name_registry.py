@@ -14,6 +14,7 @@ from typing import Literal
 import msgspec
 
 from broker.common.errors import NameNotAllowedError
+from broker.common.sentences import Command, Sentence, Wording
 from broker.server.authority.names import guest_text
 from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.rows import MeshRow
@@ -128,7 +129,7 @@ def require_member_names_unused(
     if (guest := ledger.find_active_guest_by_label(host)) is not None:
         raise NameNotAllowedError(
             f"{host!r} belongs to the {guest_text.describe(ledger, guest)}",
-            hint=f"to free the name: {guest_text.format_command(ledger, guest, 'revoke')}",
+            hint=t"to free the name: {guest_text.format_command(ledger, guest, 'revoke')}",
         )
     for claim in list_member_name_claims(mesh, host, sans):
         for other in find_conflicting_name_claims(ledger, mesh, claim, now):
@@ -154,28 +155,31 @@ def build_name_taken_error(ledger: Ledger, name: str, other: NameClaim) -> NameN
     match other.basis:
         case "reserved":
             detail = f"{subject} is reserved for the CA"
-            hint = "choose another name"
+            hint: Wording = "choose another name"
         case "host":
             detail = f"{subject} belongs to the host {other.label}"
             hint = "choose another name; a certificate for this one could impersonate that host"
         case "san":
             detail = f"{subject} belongs to the host {other.label}"
-            hint = f"to free the name: certmesh host names {other.label} --remove {held}"
+            hint = Sentence(
+                t"to free the name: {Command(f'certmesh host names {other.label} --remove {held}')}"
+            )
         case "granted":
             guest = ledger.get_guest(other.holder_id)
             assert guest is not None
             detail = f"{subject} belongs to the {guest_text.describe(ledger, guest)}"
             remove = guest_text.format_command(ledger, guest, "remove", other.name)
             revoke = guest_text.format_command(ledger, guest, "revoke")
-            hint = f"to free the name: {remove}, or {revoke}"
+            hint = Sentence(t"to free the name: {remove}, or {revoke}")
         case _:
             detail = (
                 f"the device {other.label} has validated {other.name!r} and holds a certificate "
                 "for it"
             )
-            hint = (
-                f"to free the name, find its certificates with certmesh device show {other.label}, "
-                "and revoke each: certmesh cert revoke SERIAL"
+            hint = Sentence(
+                t"to free the name, find its certificates with "
+                t"{Command(f'certmesh device show {other.label}')}, and revoke each: "
+                t"{Command('certmesh cert revoke SERIAL')}"
             )
     return NameNotAllowedError(detail, hint=hint, names=sorted({name, other.name}))
 

@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from broker.common.errors import ConflictError, MalformedMessageError
+from broker.common.sentences import Command
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.node.state import NodeState
 from broker.server.engine.peers import standby_levels
@@ -109,8 +110,8 @@ def check(node: NodeState, kind: AccessKind, name: str, person: str, now: int) -
             state = "another owner" if existing.people else "no owner"
             raise ConflictError(
                 f"the {KIND_NOUNS[kind]} {name} already exists and has {state}",
-                hint="choose another name, or first run: certmesh person assign "
-                f"{shlex.join((name, person))} --kind {kind}",
+                hint=t"choose another name, or first run: "
+                t"{Command(f'certmesh person assign {shlex.join((name, person))} --kind {kind}')}",
             )
     require_support(node)
 
@@ -126,10 +127,11 @@ def check_invite(node: NodeState, host: str, person: str, record: type[AnyFact])
     member = node.ledger.member_by_host(host)
     existing = node.ledger.get_person(member.member_id) if member else ""
     if existing not in {"", person}:
+        names = shlex.join((host, person))
         raise ConflictError(
             f"the host {host} already exists and has another owner",
-            hint="omit the owner to keep it, or first run: certmesh person assign "
-            f"{shlex.join((host, person))} --kind {AccessKind.HOST}",
+            hint=t"omit the owner to keep it, or first run: "
+            t"{Command(f'certmesh person assign {names} --kind {AccessKind.HOST}')}",
         )
     standby_levels.require_support(node, "an invite with an owner", record, "person")
     return person

@@ -14,6 +14,7 @@ from broker.common.certfiles.ca_certificate import CRL_PATH, get_crl_url
 from broker.common.display.formatting import format_date
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
+from broker.common.sentences import Command
 from broker.common.text import TEXT_LENGTH_MAX
 from broker.common.units import UnixSeconds
 from broker.server.authority.keys.state import AuthorityState
@@ -36,9 +37,10 @@ from broker.wire.authority.policy import (
 )
 from broker.wire.authority.profiles import PROFILES
 from broker.wire.codec import convert_error_to_reply
+from broker.wire.command_spans import pack
 from broker.wire.ids import Service
 from broker.wire.journal.facts import PolicyChanged
-from broker.wire.monitoring.problems import Problem, ProblemCode, list_texts
+from broker.wire.monitoring.problems import Problem, ProblemCode, build_warning, list_texts
 
 MEMBERS_PER_STEP = 200
 """Members checked per step, which takes 2 to 5 ms on a single-board computer."""
@@ -171,7 +173,7 @@ def get_issuing_ca_constraints(authority: AuthorityState) -> rules.IssuerPolicyL
     if vault is None:
         raise errors.NotFoundError(
             f"{authority.node.host} does not have the CA key yet",
-            hint="certmesh standby sync, then try again",
+            hint=t"{Command('certmesh standby sync')}, then try again",
         )
     return read_from_name_constraints(vault.issuing)
 
@@ -260,7 +262,7 @@ def set_policy(
         if current.policy != mesh.policy:
             raise errors.ConflictError(
                 "the policy was changed by another request in the meantime",
-                hint="certmesh ca policy show",
+                hint=Command("certmesh ca policy show"),
             )
         plan = host_domain.HostDomainChange()
         if "host_domain" in changed:
@@ -320,7 +322,7 @@ def _build_policy_view(
     )
     warnings = (
         *rules.list_risky_policy_warnings(scan.policy, bounds, now),
-        *([Problem(ProblemCode.POLICY_FEW_ATTEMPTS, attempts)] if attempts else []),
+        *([build_warning(ProblemCode.POLICY_FEW_ATTEMPTS, attempts)] if attempts else []),
         *_node_warnings(authority, mesh, scan.policy),
         *build_crl_url_change_warning(authority, mesh.policy, scan.policy, now),
     )
@@ -337,7 +339,9 @@ def _build_policy_view(
 
 
 def _with_warnings(view: PolicyView, warnings: Iterable[Problem]) -> PolicyView:
-    problems = tuple(replace(each, text=each.text[:TEXT_LENGTH_MAX]) for each in warnings)
+    problems = tuple(
+        replace(each, **pack(text=each.marked_text.cut(TEXT_LENGTH_MAX))) for each in warnings
+    )
     return replace(view, warnings=list_texts(problems), problems=problems)
 
 
@@ -350,7 +354,9 @@ def build_crl_url_change_warning(
     prefix = f"{old.crl_url}{CRL_PATH}".encode()
     until = authority.ledger.find_last_expiry_of_certs_containing_bytes(prefix, now)
     text = f"keep serving {old.crl_url}: certificates that name it are valid until "
-    return (Problem(ProblemCode.CRL_OLD_URL_NEEDED, text + format_date(until)),) if until else ()
+    return (
+        (build_warning(ProblemCode.CRL_OLD_URL_NEEDED, text + format_date(until)),) if until else ()
+    )
 
 
 def _node_warnings(authority: AuthorityState, mesh: MeshRow, policy: Policy) -> Iterator[Problem]:
@@ -359,19 +365,19 @@ def _node_warnings(authority: AuthorityState, mesh: MeshRow, policy: Policy) -> 
     if vault is not None and not policy.unattended:
         slots = [slot for slot in vault.sealed.slots if slot.kind in UNATTENDED_SLOT_KINDS]
         for slot in slots:
-            yield Problem(
+            yield build_warning(
                 ProblemCode.POLICY_UNATTENDED_SLOT,
-                f"{authority.node.host} still unlocks the CA unattended with a {slot.kind} slot: "
-                f"certmesh ca slot remove {slot.slot_id}",
+                t"{authority.node.host} still unlocks the CA unattended with a {slot.kind} slot: "
+                t"{Command(f'certmesh ca slot remove {slot.slot_id}')}",
             )
     if policy.approval and authority.settings.approval.decider == "deny":
-        yield Problem(
+        yield build_warning(
             ProblemCode.POLICY_APPROVAL_DENIED,
             f"TOTP enrollments require approval, but {authority.node.host} denies them all: set "
             '[approval] decider = "queue" in its settings and restart it',
         )
     if policy.approval != mesh.approval and not policy.approval and mesh.enrollment_open:
-        yield Problem(
+        yield build_warning(
             ProblemCode.POLICY_NO_APPROVAL,
             "enrollment is open and requires no approval: a TOTP code alone enrolls a host",
         )
@@ -379,14 +385,14 @@ def _node_warnings(authority: AuthorityState, mesh: MeshRow, policy: Policy) -> 
     if policy.profile != mesh.policy.profile and profile.enrollment_open != mesh.enrollment_open:
         verb = "open" if profile.enrollment_open else "close"
         default_state = "open" if profile.enrollment_open else "closed"
-        yield Problem(
+        yield build_warning(
             ProblemCode.POLICY_ENROLLMENT_DIFFERS,
-            f"profile {policy.profile} expects enrollment to be {default_state}: "
-            f"certmesh enrollment {verb}",
+            t"profile {policy.profile} expects enrollment to be {default_state}: "
+            t"{Command(f'certmesh enrollment {verb}')}",
         )
     for holder in authority.ledger.list_ca_key_holders():
         if rules.find_disallowed_sans(policy, mesh.domain, holder.sans):
-            yield Problem(
+            yield build_warning(
                 ProblemCode.POLICY_HOLDER_EXCLUDED,
                 f"{holder.host} holds the CA key but could not renew its certificate under this "
                 "policy",

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from broker.common.errors import NameNotAllowedError
+from broker.common.sentences import Command, Sentence, Wording
 from broker.server.authority.names import name_registry
 from broker.server.authority.names.name_registry import NameClaim
 from broker.server.engine.node.state import NodeState
@@ -20,7 +21,12 @@ from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.rows import GuestRow, MemberRow
 from broker.wire.journal.fact_levels import ROOT_KEY_LEVEL
 from broker.wire.journal.facts import GuestCreated, GuestNamesChanged
-from broker.wire.monitoring.problems import Action, Problem, ProblemCode, build_problem
+from broker.wire.monitoring.problems import (
+    Problem,
+    ProblemCode,
+    build_action,
+    build_problem,
+)
 
 
 class SharedName(NamedTuple):
@@ -100,10 +106,10 @@ def _iter_sharings(
 def require_consent(found: list[SharedName], *, share: bool) -> tuple[str, ...]:
     """Return the shared names to journal, or raise `NameNotAllowedError` if consent is missing."""
     if not share and (first := next((one for one in found if one.needs_consent), None)):
-        hint = "to allow that, repeat the command with --share"
+        hint: Wording = "to allow that, repeat the command with --share"
         if first.other:
-            revoke = f"certmesh cert revoke {first.other}@{first.member.host}"
-            hint += f"; to move the name instead, first run: {revoke}"
+            revoke = Command(f"certmesh cert revoke {first.other}@{first.member.host}")
+            hint += Sentence(t"; to move the name instead, first run: {revoke}")
         raise NameNotAllowedError(first.describe(), hint=hint)
     return tuple(dict.fromkeys(one.name for one in found))
 
@@ -115,7 +121,8 @@ def require_none_with_services(ledger: Ledger, member: MemberRow) -> None:
             sharing = SharedName(min(names), member, "", needs_consent=True)
             raise NameNotAllowedError(
                 f"service {guest.service}: {sharing.describe()}",
-                hint=f"to allow that: certmesh standby nominate {member.host} --share",
+                hint=t"to allow that: "
+                t"{Command(f'certmesh standby nominate {member.host} --share')}",
             )
 
 
@@ -141,7 +148,7 @@ def iter_warnings(node: NodeState) -> Iterator[Problem]:
                 ProblemCode.SERVICE_PASSES_FOR_NODE,
                 f"{old} runs an older release, which would take the service {services[0].service} "
                 f"for the host {holder.host}",
-                Action(advice=f"upgrade certmesh on {old}"),
+                build_action(advice=f"upgrade certmesh on {old}"),
                 old,
             )
             return

@@ -17,28 +17,39 @@ from collections.abc import Container, Iterator
 from msgspec.structs import replace
 
 from broker.common.errors import ConflictError
+from broker.common.sentences import Command, Sentence, Wording
 from broker.server.engine.node.logic import revocations
 from broker.server.engine.node.state import NodeState
 from broker.server.ledger.ledger import Ledger
 from broker.wire.codec import MESSAGE_BYTES_MAX, encode_untagged_struct
 from broker.wire.hosts.roster import TrustBundleContents
 from broker.wire.journal.facts import AnyFact, SSHLabelRevoked, SSHRevoked
-from broker.wire.monitoring.problems import Action, Problem, ProblemCode, build_problem
+from broker.wire.monitoring.problems import (
+    Action,
+    Problem,
+    ProblemCode,
+    build_action,
+    build_problem,
+)
 from broker.wire.revocation.reports import PROOF_BYTES_MAX
 
 WARNING_FRACTION = 0.8
 BODY_BYTES_MAX = MESSAGE_BYTES_MAX - 32_768
 """Leaves room for the signature, the issuing certificate and the message around the bundle."""
 _EXPIRY_ADVICE = "entries leave the list when their certificates expire"
-_ROLE_ADVICE = (
-    "to end someone's access, stop accepting the role (certmesh ssh enable --allow) and sign the "
-    "other users' keys for a new one"
+_ROLE_ADVICE = Sentence(
+    t"to end someone's access, stop accepting the role ({Command('certmesh ssh enable --allow')}) "
+    t"and sign the other users' keys for a new one"
 )
-_ADVICE = {
+_ADVICE: dict[str, Wording] = {
     "ssh-user-key": "revoking a label still ends its certificates; remove keys from "
     "authorized_keys yourself",
-    "ssh-user-label": f"certmesh ssh revoke then covers only known keys; {_ROLE_ADVICE}",
-    "ssh-user-cert": f"{_EXPIRY_ADVICE}; until then, revoke the label: certmesh ssh revoke LABEL",
+    "ssh-user-label": Sentence(
+        t"{Command('certmesh ssh revoke')} then covers only known keys; {_ROLE_ADVICE}"
+    ),
+    "ssh-user-cert": Sentence(
+        t"{_EXPIRY_ADVICE}; until then, revoke the label: {Command('certmesh ssh revoke LABEL')}"
+    ),
     "ssh-host-key": "on clients, remove revoked hosts with: ssh-keygen -R HOST",
     "ssh-host-cert": _EXPIRY_ADVICE,
     revocations.SERIALS_LIST: f"the CRL stays complete, and {_EXPIRY_ADVICE}",
@@ -161,14 +172,14 @@ def iter_limit_warnings(node: NodeState, now: int) -> Iterator[Problem]:
             yield build_problem(
                 ProblemCode.BUNDLE_LIST_FILLING,
                 f"{capacity} and lists {count:,}",
-                Action(advice=f"when it is full, {_ADVICE[name]}"),
+                build_action(advice=t"when it is full, {_ADVICE[name]}"),
             )
         else:
             effect = ", which hosts may still accept" if revocations.is_enforced_list(name) else ""
             yield build_problem(
                 ProblemCode.BUNDLE_LIST_INCOMPLETE,
                 f"{capacity} and omits some{effect}",
-                Action(advice=_ADVICE[name]),
+                build_action(advice=_ADVICE[name]),
             )
     if (size := len(node.mesh_view.bundle_bytes)) >= PROOF_BYTES_MAX * WARNING_FRACTION:
         yield build_problem(

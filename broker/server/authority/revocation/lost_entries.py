@@ -9,6 +9,7 @@ import re
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 
+from broker.common.sentences import Command, Sentence, Wording
 from broker.common.units import UnixSeconds
 from broker.server.authority.revocation import reviews
 from broker.server.authority.revocation.record import (
@@ -105,13 +106,15 @@ def revoke_name(
     return True
 
 
-def extend_hint(node: NodeState, hint: str, name: str) -> str:
+def extend_hint(node: NodeState, hint: Wording, name: str) -> Wording:
     """Add to the hint for an unknown name how to revoke it, if its record may have been lost."""
     gap = gaps.find_open(node.ledger)
     if not (gap.restored_at or gap.primary_lost_at):
         return hint
-    hint += "; to revoke a certificate that the CA has lost: certmesh cert revoke FILE"
-    by_name = f"; without the file: certmesh device revoke {name} --force"
+    hint += Sentence(
+        t"; to revoke a certificate that the CA has lost: {Command('certmesh cert revoke FILE')}"
+    )
+    by_name = Sentence(t"; without the file: {Command(f'certmesh device revoke {name} --force')}")
     return hint + by_name if is_possible_name(name) else hint
 
 

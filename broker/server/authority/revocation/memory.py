@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from msgspec.structs import replace
 
 from broker.common.errors import BundleRejectedError
+from broker.common.sentences import Command
 from broker.common.units import Millis, UnixSeconds
 from broker.server.authority.keys.state import AuthorityState
 from broker.server.engine.core.batch import Batch
@@ -146,8 +147,8 @@ def require_crl_keeps_revocations(
     raise BundleRejectedError(
         f"the CRL from {source} omits {len(missing)} revoked and unexpired certificate(s), such as "
         f"{next(iter(missing))}; this host keeps its CRL and reports them to the primary",
-        hint="if this persists, upgrade the primary, or run on the primary: "
-        "certmesh cert revoke SERIAL",
+        hint=t"if this persists, upgrade the primary, or run "
+        t"{Command('certmesh cert revoke SERIAL', on='the primary')}",
     )
 
 

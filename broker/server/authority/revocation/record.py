@@ -11,7 +11,9 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import assert_never
 
+from broker.common import sentences
 from broker.common.errors import ConflictError, CSRRejectedError
+from broker.common.sentences import Command
 from broker.common.units import UnixSeconds
 from broker.server.authority.revocation import unknown_certificates
 from broker.server.authority.revocation.limits import RevocationListFullError, require_room
@@ -98,11 +100,13 @@ def revoke_unrecorded(
 def require_recorded(ledger: Ledger, used: unknown_certificates.Expiries, holder: str) -> None:
     """Raise `StandbyTooOldError` if `revoke_unrecorded` had to skip one of these certificates."""
     if skipped := [serial for serial in used if ledger.find_certificate(serial) is None]:
-        commands = "; ".join(f"certmesh cert revoke {serial}" for serial in skipped[:HINTED_MAX])
+        commands = sentences.join(
+            "; ", (Command(f"certmesh cert revoke {serial}") for serial in skipped[:HINTED_MAX])
+        )
         raise StandbyTooOldError(
             f"{holder} is revoked, but the CRL lacks {len(skipped)} of its certificates: the CA "
             "has lost their records, and a standby's release cannot replicate such a revocation",
-            hint=f"upgrade or remove that standby, and then run: {commands}",
+            hint=t"upgrade or remove that standby, and then run: {commands}",
         )
 
 
@@ -158,7 +162,7 @@ def _build_member_record(ledger: Ledger, row: inventory.InventoryRow, reason: st
         if is_in_use and member.role == "primary":
             raise CannotRevokeOwnCertificateError(
                 f"the primary {member.host} uses this certificate",
-                hint=f"replace it first; on {member.host}: certmesh cert renew",
+                hint=t"replace it first; {Command('certmesh cert renew', on=member.host)}",
             )
         if is_in_use:
             return MemberRevoked(member.member_id, member.host, reason)
@@ -179,8 +183,8 @@ def _require_own_host_key(ledger: Ledger, row: inventory.InventoryRow) -> None:
         fingerprint = format_fingerprint(row.key_hash)
         raise ConflictError(
             f"{row.holder} never proved that the host key {fingerprint} is its own",
-            hint=f"omit --compromised; or, if no other host uses that key: certmesh ssh revoke "
-            f"--host --key {fingerprint}",
+            hint=t"omit --compromised; or, if no other host uses that key: "
+            t"{Command(f'certmesh ssh revoke --host --key {fingerprint}')}",
         )
 
 

@@ -12,6 +12,7 @@ import hashlib
 from broker.common.errors import BundleRejectedError
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
+from broker.common.sentences import Command
 from broker.common.units import BACKDATE_S, UnixSeconds
 from broker.server.authority.keys.root_crls import find_root_crl
 from broker.server.authority.keys.state import AuthorityState
@@ -359,7 +360,8 @@ def _is_newer_crl(stored: StoredCRL, fetched: VerifiedCRL, source: str) -> bool:
     if fetched.number == stored.number and fetched.der != stored.crl:
         raise BundleRejectedError(
             f"{source} sent CRL number {fetched.number}, but it differs from the stored copy",
-            hint="two primaries may have signed in the same term; on each CA host: certmesh status",
+            hint=t"two primaries may have signed in the same term; "
+            t"{Command('certmesh status', on='each CA host')}",
         )
     return fetched.number > stored.number
 

@@ -10,6 +10,7 @@ the journal, because the CA records certificates only to be able to revoke them.
 """
 
 from broker.common.errors import NotFoundError, ThrottledError
+from broker.common.sentences import Command
 from broker.common.units import BACKDATE_S, UnixSeconds
 from broker.server.authority.keys.state import AuthorityState
 from broker.server.authority.signing import crl, issue
@@ -53,7 +54,9 @@ def issue_revoked_test_certificates(
     issue.check_csr_names_allowed_for_subject(mesh, csr, subject)
     crls = crl.get_or_sign_crls(authority, batch, caller.now)
     if crls is None or not crls.crl:
-        raise NotFoundError("this CA does not serve a CRL", hint="on the CA: certmesh status")
+        raise NotFoundError(
+            "this CA does not serve a CRL", hint=Command("certmesh status", on="the CA")
+        )
     pin = compute_sha256_fingerprint(issuer.root_der)
     first = crl.strip_reissue(crls.number)
     if not is_serial_listed_in_crl(crls.crl, crl.derive_serial_of_crl_test_cert(pin, first)):

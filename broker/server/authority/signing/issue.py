@@ -19,6 +19,7 @@ from broker.common.errors import (
     KeyRejectedError,
     NameNotAllowedError,
 )
+from broker.common.sentences import Command
 from broker.common.units import BACKDATE_S, UnixSeconds
 from broker.server.authority.keys import cross_certificate_status
 from broker.server.authority.keys.state import AuthorityState
@@ -79,12 +80,12 @@ def build_member_certificate_subject(member: MemberRow) -> CertificateSubject:
         raise NameNotAllowedError(
             f"cannot issue a certificate for {host!r}: clients would parse the name as an IP "
             "address",
-            hint=f"on the CA: certmesh host rename {host} NEW",
+            hint=Command(f"certmesh host rename {host} NEW", on="the CA"),
         )
     if count > SANS_MAX:
         raise NameNotAllowedError(
             f"{host} has {count} names, but a certificate can have at most {SANS_MAX}",
-            hint=f"on the CA: certmesh host names {host} --remove NAME",
+            hint=Command(f"certmesh host names {host} --remove NAME", on="the CA"),
         )
     return CertificateSubject(
         member.member_id, member.host, member.sans, member.role in KEY_HOLDERS

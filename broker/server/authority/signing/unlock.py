@@ -20,6 +20,7 @@ from broker.common.certfiles.ca_certificate import (
 )
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
+from broker.common.sentences import Command
 from broker.common.units import UnixSeconds
 from broker.server.authority.keys import cross_certificate_status, root_key
 from broker.server.authority.keys.key_slot_secret_files import read_slot_secret, read_systemd_secret
@@ -54,7 +55,13 @@ from broker.wire.codec import convert_error_to_reply, decode_untagged_struct, en
 from broker.wire.events import CALockStateChanged, WorkAvailable
 from broker.wire.ids import Count, Service, Text
 from broker.wire.journal.facts import AuthorityLocked, AuthorityUnlocked, AuthorityUnlockFailed
-from broker.wire.monitoring.problems import Action, Problem, ProblemCode, build_problem, list_texts
+from broker.wire.monitoring.problems import (
+    Problem,
+    ProblemCode,
+    build_action,
+    build_problem,
+    list_texts,
+)
 
 
 def load_unlocked_keys(
@@ -130,7 +137,7 @@ def describe_credential_problem(authority: AuthorityState) -> Problem | None:
         return build_problem(
             ProblemCode.CA_CREDENTIAL_UNUSABLE,
             "the CA key stays locked after a restart because its secret is unusable",
-            Action(advice=error.hint),
+            build_action(advice=error.marked_hint),
             detail=error.detail,
         )
     return None
@@ -426,7 +433,8 @@ def unlock_ca_with_totp_code(
     slot = next(iter(vault.sealed.list_key_slots_of_kinds("totp")), None)
     if slot is None:
         raise errors.NotFoundError(
-            "this CA has no TOTP slot", hint="add one with a passphrase: certmesh ca slot add totp"
+            "this CA has no TOTP slot",
+            hint=t"add one with a passphrase: {Command('certmesh ca slot add totp')}",
         )
     history = _load_totp_history(authority, slot.slot_id)
     recent = _enforce_totp_failure_limit(history, caller.now)
@@ -473,7 +481,7 @@ def _enforce_totp_failure_limit(
         wait_s = max(1, WRONG_CODE_WINDOW_S - abs(now - recent[0]))
         raise errors.ThrottledError(
             "too many wrong codes",
-            hint=f"wait {wait_s} s, or unlock with the passphrase: certmesh ca unlock",
+            hint=t"wait {wait_s} s, or unlock with the passphrase: {Command('certmesh ca unlock')}",
             retry_after_ms=wait_s * 1000,
         )
     return recent

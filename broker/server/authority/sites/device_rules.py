@@ -3,13 +3,14 @@
 import shlex
 
 from broker.common.errors import ConflictError, ForbiddenError
+from broker.common.sentences import Command, Sentence
 from broker.common.units import Millis
 from broker.server.authority.names import owners
 from broker.server.authority.sites import device_trust, lists
 from broker.server.engine.node.state import NodeState
 from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.rows import GuestRow
-from broker.wire.monitoring.problems import Problem, ProblemCode
+from broker.wire.monitoring.problems import Problem, ProblemCode, build_warning
 
 
 def require_unlisted(ledger: Ledger, label: str, person: str) -> None:
@@ -34,7 +35,7 @@ def check_new_owner(
         # A restore or a rollback could undo a change of owner, but not a revocation.
         raise ConflictError(
             f"{label} belongs to {present}, who is on a site's list, so it cannot change its owner",
-            hint=f"revoke it, and add it again: certmesh device revoke {label}",
+            hint=t"revoke it, and add it again: {Command(f'certmesh device revoke {label}')}",
         )
     if ledger.is_person_listed(person):
         node.require_no_other_primary_possible(now_ms)
@@ -61,9 +62,9 @@ def warn_if_unconfirmed(ledger: Ledger, guest: GuestRow) -> tuple[Problem, ...]:
     is_listed = guest.use == "client" and ledger.is_person_listed(person)
     if not is_listed or device_trust.is_confirmed(ledger, guest.guest_id):
         return ()
-    text = (
-        f"{guest.label} opens none of {person}'s sites, because it was added or renewed without "
-        f"the scope admin; if only {person} has its keys, confirm it: certmesh person assign "
-        f"{shlex.join((guest.label, person))} --kind device"
+    text = Sentence(
+        t"{guest.label} opens none of {person}'s sites, because it was added or renewed without "
+        t"the scope admin; if only {person} has its keys, confirm it: "
+        t"{Command(f'certmesh person assign {shlex.join((guest.label, person))} --kind device')}"
     )
-    return (Problem(ProblemCode.GUEST_UNCONFIRMED, text, guest.label),)
+    return (build_warning(ProblemCode.GUEST_UNCONFIRMED, text, guest.label),)

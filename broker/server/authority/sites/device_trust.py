@@ -6,6 +6,7 @@ token obtains later, or has obtained from another primary.
 """
 
 from broker.common.errors import ConflictError
+from broker.common.sentences import Command
 from broker.server.ledger.features.owners import AuthoredRecord
 from broker.server.ledger.ledger import Ledger
 from broker.wire.journal.facts import GuestCertificateIssued, OwnerSet
@@ -32,7 +33,7 @@ def list_serials_to_confirm(ledger: Ledger, guest_id: str, label: str) -> tuple[
     if len(serials) > CONFIRMED_MAX:
         raise ConflictError(
             f"{label} has more than {CONFIRMED_MAX:,} certificates to confirm",
-            hint=f"revoke it, and add it again: certmesh device revoke {label}",
+            hint=t"revoke it, and add it again: {Command(f'certmesh device revoke {label}')}",
         )
     return tuple(serials)
 

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from broker.common import sealed_lists
 from broker.common.errors import ConflictError
+from broker.common.sentences import Command
 from broker.server.authority.revocation.record import record_revocation
 from broker.server.authority.sites.visitors import Directory, Identity
 from broker.server.engine.core.batch import Batch
@@ -82,7 +83,8 @@ def require_room_for_lists(ledger: Ledger, added: int) -> None:
     if added and len(active) + added > wire.SITES_MAX:
         raise ConflictError(
             f"at most {wire.SITES_MAX} sites can have a list",
-            hint="revoke a service that is no longer used: certmesh cert revoke SERVICE@HOST",
+            hint=t"revoke a service that is no longer used: "
+            t"{Command('certmesh cert revoke SERVICE@HOST')}",
         )
 
 
@@ -96,12 +98,13 @@ def require_room(ledger: Ledger, added: Sequence[Identity] = (), *, devices: int
     if len(listed) > wire.GRANTS_MAX:
         raise ConflictError(
             f"all sites together can list at most {wire.GRANTS_MAX:,} entries",
-            hint="take somebody off a site first: certmesh person disallow PERSON SITE",
+            hint=t"take somebody off a site first: "
+            t"{Command('certmesh person disallow PERSON SITE')}",
         )
     if holders > wire.HOLDERS_MAX:
         raise ConflictError(
             f"all sites together can admit at most {wire.HOLDERS_MAX:,} people and devices",
-            hint="revoke one that is no longer used: certmesh device revoke DEVICE",
+            hint=t"revoke one that is no longer used: {Command('certmesh device revoke DEVICE')}",
         )
 
 

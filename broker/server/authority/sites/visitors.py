@@ -9,6 +9,7 @@ from functools import cached_property
 from typing import NamedTuple
 
 from broker.common.errors import MalformedMessageError, NotFoundError
+from broker.common.sentences import Command, Sentence, Wording
 from broker.server.authority.names import owners
 from broker.server.authority.sites import device_trust
 from broker.server.ledger.features.site_lists import OwnedDevice, SiteGrantRow
@@ -131,7 +132,7 @@ class Directory:
             if guest.use == "client":
                 yield Identity(DEVICE_PREFIX + guest.label, guest.guest_id)
 
-    def _advise(self, name: str, known: dict[str, Identity]) -> str:
+    def _advise(self, name: str, known: dict[str, Identity]) -> Wording:
         if machine := known.get(DEVICE_PREFIX + name):
             owner = self._ledger.get_person(machine.holder_id)
             return f"{name} is a device; give " + (
@@ -145,8 +146,10 @@ class Directory:
         if nearest := addresses or difflib.get_close_matches(name, known):
             return f"did you mean {' or '.join(nearest[:3])}?"
         if name.startswith(_MACHINE_PREFIXES):
-            return "see certmesh device list, or certmesh host list"
-        return (
-            "add the person first, on the dashboard or on the primary: "
-            "certmesh device make DEVICE --use client --owner PERSON --link"
+            return Sentence(
+                t"see {Command('certmesh device list')}, or {Command('certmesh host list')}"
+            )
+        make = Command(
+            "certmesh device make DEVICE --use client --owner PERSON --link", on="the primary"
         )
+        return Sentence(t"add the person first, on the dashboard or {make}")

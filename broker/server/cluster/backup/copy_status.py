@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 from broker.common import errors
+from broker.common.sentences import Command
 from broker.common.text import TEXT_LENGTH_MAX
 from broker.common.units import UnixSeconds
 from broker.server.authority.keys import recovery_kit
@@ -17,7 +18,13 @@ from broker.wire.cluster import backup_copies as wire
 from broker.wire.hostname import normalize_dns_name
 from broker.wire.ids import Service
 from broker.wire.journal.facts import BackupCopiesSet
-from broker.wire.monitoring.problems import Action, HealthProblem, ProblemCode, build_problem
+from broker.wire.monitoring.problems import (
+    Action,
+    HealthProblem,
+    ProblemCode,
+    build_action,
+    build_problem,
+)
 
 HOLDERS_SHOWN_MAX = 16
 
@@ -65,11 +72,13 @@ def set_backup_copies(
 def _require_eligible(node: NodeState, host: str) -> str:
     member = node.ledger.member_by_host(normalize_dns_name(host))
     if member is None:
-        raise errors.NotFoundError(f"{host} is not a host of this mesh", hint="certmesh host list")
+        raise errors.NotFoundError(
+            f"{host} is not a host of this mesh", hint=Command("certmesh host list")
+        )
     if obstacle := keepers.find_obstacle(node, member):
         raise errors.ConflictError(
             f"{host} cannot keep copies of the backup, because it {obstacle}",
-            hint="choose another host, or run: certmesh backup copies auto",
+            hint=t"choose another host, or run: {Command('certmesh backup copies auto')}",
         )
     return member.member_id
 
@@ -128,7 +137,7 @@ def iter_problems(backups: BackupState, now: UnixSeconds) -> Iterator[HealthProb
         if failure and not presence.is_offline(node, member, now):
             text = f"{member.host} could not store its copy of the backup"
             advice = f"fix the storage of {member.host}, or choose other hosts"
-            action = Action("certmesh backup copies HOST", advice=advice)
+            action = build_action("certmesh backup copies HOST", advice=advice)
             yield _make_problem(member.host, text, action, failure)
     named = node.get_backup_copies_setting().member_ids
     for member in filter(None, map(node.ledger.member, named)):
@@ -140,4 +149,4 @@ def iter_problems(backups: BackupState, now: UnixSeconds) -> Iterator[HealthProb
 
 def _make_problem(host: str, summary: str, action: Action, detail: str = "") -> HealthProblem:
     code = ProblemCode.BACKUP_COPY_FAILED
-    return build_problem(code, summary, action, host, detail=detail, remedy=action.text)
+    return build_problem(code, summary, action, host, detail=detail, remedy=action.marked_text)

@@ -3,6 +3,7 @@
 from pathlib import Path
 
 from broker.common import errors
+from broker.common.sentences import Command
 from broker.server.authority.keys import recovery_kit
 from broker.server.authority.signing.trust import verify_trust_bundle_from_peer
 from broker.server.cluster.backup import listing, schedule
@@ -183,7 +184,9 @@ def _parse_target_path(path: str) -> Path | None:
 def _check_can_back_up(backups: BackupState) -> None:
     if backups.authority.keys.vault is None:
         if backups.node.membership is None:
-            raise errors.NoMeshError("this host is not part of a mesh", hint="certmesh init NAME")
+            raise errors.NoMeshError(
+                "this host is not part of a mesh", hint=Command("certmesh init NAME")
+            )
         raise errors.NotFoundError(
             f"{backups.node.host} has no CA key, so there is nothing to back up",
             hint="run this on the primary or on a standby",

@@ -6,6 +6,7 @@ A copy with rows that this primary lacks is deleted only if an operator turns co
 from pathlib import Path
 
 from broker.common import errors
+from broker.common.sentences import Command
 from broker.common.units import UnixSeconds
 from broker.server.cluster.backup import fresh_copy, keepers
 from broker.server.cluster.backup.state import BackupState
@@ -53,7 +54,7 @@ def authorize_download(
     if member.member_id not in {keeper.member_id for keeper in keepers.list_current(backups)}:
         raise errors.ForbiddenError(
             f"{member.host} was not chosen to keep copies of the backup",
-            hint="on the primary: certmesh backup copies",
+            hint=Command("certmesh backup copies", on="the primary"),
         )
     offered = fresh_copy.get_offered(backups)
     if offered is None or offered.digest != digest:

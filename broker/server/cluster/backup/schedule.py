@@ -18,6 +18,7 @@ from broker.common.display import thresholds
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
 from broker.common.runtime.paths import Paths
+from broker.common.sentences import Wording
 from broker.common.units import DAY_S, Millis, UnixSeconds
 from broker.server.authority.keys import recovery_kit
 from broker.server.cluster.backup import file
@@ -30,6 +31,7 @@ from broker.wire.authority.recovery_kit import format_kit_id
 from broker.wire.base import Body
 from broker.wire.cluster import backup
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
+from broker.wire.command_spans import pack
 from broker.wire.hostname import truncate_name_with_hash_suffix
 from broker.wire.ids import Hex, Text
 from broker.wire.journal.facts import BackupCreated
@@ -39,6 +41,7 @@ from broker.wire.monitoring.problems import (
     Problem,
     ProblemCode,
     build_problem,
+    build_warning,
 )
 
 SUFFIX = ".cmbackup"
@@ -139,7 +142,8 @@ def build_backup_warning(backups: BackupState, now: UnixSeconds) -> Problem | No
         return None
     if (error := find_kit_error(backups)) is not None:
         return HealthProblem(
-            ProblemCode.BACKUP_FAILED, f"backups fail, because {error.detail}", remedy=error.hint
+            ProblemCode.BACKUP_FAILED,
+            **pack(text=f"backups fail, because {error.detail}", remedy=error.marked_hint),
         )
     if last is not None and _backup_contains_inactive_ca(backups, last):
         return build_problem(
@@ -156,13 +160,13 @@ def build_backup_warning(backups: BackupState, now: UnixSeconds) -> Problem | No
             remedy=backups.progress.remedy,
         )
     if last is not None and not every_s and _is_kit_replaced(backups, last.kit_id):
-        return Problem(
+        return build_warning(
             ProblemCode.BACKUP_OVERDUE, "the new recovery kit opens no backup of this host yet"
         )
     if _is_starting_up(backups, boottime_ms()) or backups.progress.running:
         return None  # a host that was switched off catches up by itself
     if last is not None and thresholds.is_backup_overdue(last.at, every_s, now):
-        return Problem(
+        return build_warning(
             ProblemCode.BACKUP_OVERDUE,
             f"the newest backup of this host is {(now - last.at) // 3600} hours old",
         )
@@ -313,7 +317,7 @@ def _on_backup_failed(backups: BackupState, job: _BackupJob, batch: Batch, outco
     progress.running = False
     if not job.has_custom_path:  # which says nothing about the scheduled backups
         progress.failure = error.detail
-        progress.remedy = error.hint if isinstance(error, errors.StorageError) else ""
+        progress.remedy = error.marked_hint if isinstance(error, errors.StorageError) else ""
         is_transient = isinstance(error, errors.BusyError)
         progress.not_before_ms = boottime_ms() + (
             TRANSIENT_RETRY_DELAY_MS if is_transient else RETRY_DELAY_MS
@@ -432,7 +436,7 @@ def describe_backup(path: Path, mesh_id: Hex = "", pin: Hex = "") -> backup.Back
         header = backup_format.decode_header(signed.header)
     except errors.MeshError as error:
         return backup.BackupListEntry(name, str(path), size, UnixSeconds(0), 0, 0, "", error.detail)
-    problem = "" if body_size == header.body_bytes else "the content is truncated"
+    problem: Wording = "" if body_size == header.body_bytes else "the content is truncated"
     try:
         backup_format.verify_header(signed)
     except errors.MeshError as error:
@@ -447,7 +451,7 @@ def describe_backup(path: Path, mesh_id: Hex = "", pin: Hex = "") -> backup.Back
         term=header.term,
         sequence=header.sequence,
         digest=header.digest,
-        problem=problem,
+        problem=str(problem),
         kit_id=format_kit_id(header.recipient),
     )
 

@@ -5,6 +5,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from broker.common.sentences import Wording
 from broker.server.authority.keys.state import AuthorityState
 from broker.server.cluster.backup.copy_budget import Urgency, WrittenCopy
 from broker.server.cluster.backup.file import BackupParams, StagedBackup
@@ -26,7 +27,7 @@ class BackupProgress(msgspec.Struct):
     make: Callable[[BackupParams], StagedBackup] | None = None
     running: bool = False
     failure: str = ""
-    remedy: str = ""
+    remedy: Wording = ""
     not_before_ms: int = 0
 
 

@@ -9,11 +9,17 @@ from collections.abc import Iterator
 
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
+from broker.common.sentences import Command, Sentence, Wording, assign_host, on_host
 from broker.common.units import Millis
 from broker.server.cluster.failover import twins
 from broker.server.cluster.failover.state import FailoverState
 from broker.wire.cluster.signed_statements import KeyHolderRoleReport
-from broker.wire.monitoring.problems import Action, Problem, ProblemCode, build_problem
+from broker.wire.monitoring.problems import (
+    Problem,
+    ProblemCode,
+    build_action,
+    build_problem,
+)
 
 
 def record_instance_id(
@@ -69,10 +75,11 @@ def iter_cloned_key_holder_warnings(failover: FailoverState, now_ms: Millis) -> 
         yield build_problem(
             ProblemCode.STANDBY_CLONED,
             f"two machines run as {host}{where}, one from a copy of the other's disk",
-            Action(
-                advice=f"{_advise_finding_copy(failover, host)}. If the copy is not yours, the CA "
-                f"key is compromised; run on the primary: certmesh host revoke {host}, then "
-                "certmesh ca rollover start"
+            build_action(
+                advice=t"{_advise_finding_copy(failover, host)}. If the copy is not yours, the CA "
+                t"key is compromised; run "
+                t"{Command(f'certmesh host revoke {host}', on='the primary')}, then "
+                t"{assign_host('the primary', Command('certmesh ca rollover start'))}"
             ),
             host,
         )
@@ -85,10 +92,12 @@ def is_known_to_operator(failover: FailoverState, host: str, now_ms: Millis) -> 
     return bool(running) and all(one.report.standing.choices < choices for one in running)
 
 
-def _advise_finding_copy(failover: FailoverState, host: str) -> str:
+def _advise_finding_copy(failover: FailoverState, host: str) -> Wording:
     if host == failover.node.host:  # the two are not in contact, so neither is held
         return "find out which of the two machines is the copy, and switch that one off"
-    return f"to see which machine to switch off and when, on {host}: certmesh status"
+    return Sentence(
+        t"to see which machine to switch off and when, {Command('certmesh status', on=host)}"
+    )
 
 
 def _list_twin_addresses(failover: FailoverState, now_ms: Millis) -> list[str]:
@@ -104,15 +113,15 @@ def _describe_twins(failover: FailoverState, now_ms: Millis) -> Problem:
     others = " and ".join(_list_twin_addresses(failover, now_ms))
     answering = [one for one in failover.twins.list_running(now_ms) if not one.is_silent]
     text = f"two machines run as {host}, one from a copy of the other's disk: this one and {others}"
-    promote = "certmesh standby promote --force"
+    promote = Command("certmesh standby promote --force")
     if twins.get_hold(failover) is None:
         text += ". This one goes on"
-        advice = (
-            f"switch off {others} when its own status says so, or to use it instead, on that "
-            f"machine: {promote}; if the copy is not yours, the CA key is compromised: "
-            "certmesh ca rollover start"
+        advice: Wording = Sentence(
+            t"switch off {others} when its own status says so, or to use it instead, "
+            t"{on_host('that machine', promote)}; if the copy is not yours, the CA key is "
+            t"compromised: {Command('certmesh ca rollover start')}"
         )
-        return build_problem(ProblemCode.STANDBY_CLONED, text, Action(advice=advice), host)
+        return build_problem(ProblemCode.STANDBY_CLONED, text, build_action(advice=advice), host)
     text += ". This one is held, and signs nothing"
     if not answering:
         advice = f"{others} does not answer; start it, or if it is permanently gone"
@@ -126,4 +135,6 @@ def _describe_twins(failover: FailoverState, now_ms: Millis) -> Problem:
             f"keep both running and unlocked until {others} has this machine's revocations; or to "
             "use this one instead"
         )
-    return build_problem(ProblemCode.STANDBY_CLONED, text, Action(promote, advice=advice), host)
+    return build_problem(
+        ProblemCode.STANDBY_CLONED, text, build_action(promote, advice=advice), host
+    )

@@ -8,6 +8,7 @@ from broker.common.errors import ConflictError
 from broker.common.runtime import restart_note
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
+from broker.common.sentences import Command
 from broker.common.units import Millis
 from broker.server.authority.signing.unlock import will_start_locked
 from broker.server.cluster.failover.gossip import sign_next_leader_heartbeat
@@ -82,12 +83,13 @@ def choose_standby_for_handover(failover: FailoverState, requested: str, now_ms:
     if requested and requested not in ready:
         raise ConflictError(
             f"{requested} is not ready to take over",
-            hint="see certmesh standby list",
+            hint=t"see {Command('certmesh standby list')}",
         )
     if not ready:
         raise ConflictError(
             "no standby is ready to take over",
-            hint="see certmesh standby list, or add one: certmesh standby nominate HOST",
+            hint=t"see {Command('certmesh standby list')}, or add one: "
+            t"{Command('certmesh standby nominate HOST')}",
         )
     return requested or ready[0]
 

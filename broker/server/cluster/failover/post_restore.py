@@ -16,6 +16,7 @@ from broker.common.display.formatting import format_count
 from broker.common.errors import LedgerDamagedError, MeshError
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
+from broker.common.sentences import Command
 from broker.common.units import Millis
 from broker.server.authority.signing.bundle import LOCAL_BUNDLE, find_primary_endpoint
 from broker.server.cluster.failover import (
@@ -48,7 +49,13 @@ from broker.wire.journal.records.failover import (
     ROLLBACK_CAUSE,
     ROLLBACK_RULE,
 )
-from broker.wire.monitoring.problems import Action, Problem, ProblemCode, build_problem
+from broker.wire.monitoring.problems import (
+    Problem,
+    ProblemCode,
+    build_action,
+    build_problem,
+    build_warning,
+)
 from broker.wire.node import NodeEndpoint
 
 LOCAL_RESTORED = "restored"
@@ -354,7 +361,7 @@ def find_warning(failover: FailoverState) -> Problem | None:
         hosts = ", ".join(silent[:HOSTS_LISTED_MAX]) + (
             " ..." if len(silent) > HOSTS_LISTED_MAX else ""
         )
-        return Problem(
+        return build_warning(
             ProblemCode.RESTORE_INCOMPLETE,
             f"{restore.cause} with no answer from {hosts}: changes that only they know of are "
             "missing",
@@ -367,16 +374,16 @@ def find_warning(failover: FailoverState) -> Problem | None:
                 ProblemCode.RESTORE_SUPERSEDED,
                 f"{leader} is the primary in term {poll.newest.term}, so this restored "
                 "host must not become primary",
-                Action(
-                    advice="run this here: certmesh ca destroy, then join again and become a "
-                    "standby"
+                build_action(
+                    advice=t"run this here: {Command('certmesh ca destroy')}, then join again and "
+                    t"become a standby"
                 ),
             )
         case "running":
             return build_problem(
                 ProblemCode.RESTORE_HELD,
                 f"this host was restored from a backup, but {poll.status_text}",
-                Action(
+                build_action(
                     "certmesh standby promote --force",
                     advice="if this was only a test, switch this machine off; to stop the other "
                     "machine instead, and give up its changes since the backup",
@@ -387,13 +394,13 @@ def find_warning(failover: FailoverState) -> Problem | None:
                 ProblemCode.RESTORE_PRIMARY_SILENT,
                 f"restored from a backup, but {leader}, the primary in term "
                 f"{poll.newest.term}, does not answer",
-                Action(
+                build_action(
                     "certmesh standby promote --force",
                     advice="start it, or if it is permanently gone",
                 ),
             )
         case _:
-            return Problem(
+            return build_warning(
                 ProblemCode.RESTORE_CHECKING, f"this host was {restore.promotion_blocked_reason}"
             )
 

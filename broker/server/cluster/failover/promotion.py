@@ -7,6 +7,7 @@ from broker.common.errors import (
     NotPrimaryError,
     WithheldError,
 )
+from broker.common.sentences import Command, Sentence, Wording
 from broker.common.units import Millis
 from broker.server.cluster.failover import fencing, post_restore, recovery_reviews, twins
 from broker.server.cluster.failover.handover import (
@@ -56,7 +57,7 @@ def promote_this_node(
     if election is None or node.role not in {"primary", "standby"}:
         raise NotPrimaryError(
             f"{node.host} does not have the CA key",
-            hint=f"on the primary: certmesh standby nominate {node.host}",
+            hint=Command(f"certmesh standby nominate {node.host}", on="the primary"),
         )
     if twins.get_hold(failover) is not None:
         return twins.release(failover, batch, caller, request)
@@ -71,14 +72,21 @@ def promote_this_node(
         return _end_restricted_primary_mode(failover, batch, request)
     reason = election.explain_unready_standby(inputs)
     if reason == "locked":
-        raise CALockedError(f"the CA key on {node.host} is locked", hint="certmesh ca unlock")
+        raise CALockedError(
+            f"the CA key on {node.host} is locked", hint=Command("certmesh ca unlock")
+        )
     if reason and (reason == inputs.unready or not request.force):
         raise WithheldError(
             f"{node.host} cannot take over: {reason}",
-            hint="only if that host is gone for good: certmesh standby promote --force"
+            hint=(
+                t"only if that host is gone for good: {Command('certmesh standby promote --force')}"
+            )
             if failover.ledger.is_shared
-            else "if the primary is running: certmesh standby sync; if it is gone for good, "
-            f"{recovery_reviews.describe_forced_takeover(node)}: certmesh standby promote --force",
+            else (
+                t"if the primary is running: {Command('certmesh standby sync')}; if it is gone "
+                t"for good, {recovery_reviews.describe_forced_takeover(node)}: "
+                t"{Command('certmesh standby promote --force')}"
+            ),
         )
     detail = _describe_primary(election, node.host, caller.now_ms, is_forced=request.force)
     if request.dry_run:
@@ -131,22 +139,23 @@ def _overrule_fence(
         # Ignoring the successor would lose its revocations, and it would win again on its return.
         raise WithheldError(
             f"{node.host} cannot take over: {reason}",
-            hint="to see whether `certmesh ca reclaim` can undo the restore: certmesh status",
+            hint=t"to see whether `{Command('certmesh ca reclaim')}` can undo the restore: "
+            t"{Command('certmesh status')}",
         )
     if fencing.is_abandoned(node, caller.now_ms):
         raise WithheldError(
             f"{node.host} cannot take over: {reason}, and no member contacts it; members never "
             "follow a host that they know to be revoked",
-            hint="if the members are only offline, start one; if the CA survives nowhere else, "
-            "restore a backup on a new machine, which recovers the members and their revocations: "
-            "certmesh backup restore FILE --kit-file KIT",
+            hint=t"if the members are only offline, start one; if the CA survives nowhere else, "
+            t"restore a backup on a new machine, which recovers the members and their "
+            t"revocations: {Command('certmesh backup restore FILE --kit-file KIT')}",
         )
     if not request.force:
         raise WithheldError(
             f"{node.host} cannot take over: {reason}",
-            hint=f"only if {node.fenced_by} was stolen, or the CA survives nowhere else, because "
-            f"you must then repeat the revocations that {node.fenced_by} made: "
-            "certmesh standby promote --force",
+            hint=t"only if {node.fenced_by} was stolen, or the CA survives nowhere else, because "
+            t"you must then repeat the revocations that {node.fenced_by} made: "
+            t"{Command('certmesh standby promote --force')}",
         )
     if request.dry_run:
         return PromotionAnswer("would", node.term, f"{reason}, which is ignored")
@@ -177,15 +186,21 @@ def _promote_restored_node(
     verdict = restore.poll.decision_on_resuming_as_primary
     detail = restore.poll.status_text
     if verdict in {"asking", "led"} or not request.force:
-        hint = (
+        hint: Wording = (
             ("wait until all members have been polled")
             if verdict == "asking"
-            else "certmesh status"
+            else Command("certmesh status")
         )
         if verdict == "silent":
-            hint = "if that primary is permanently gone: certmesh standby promote --force"
+            hint = Sentence(
+                t"if that primary is permanently gone: "
+                t"{Command('certmesh standby promote --force')}"
+            )
         if verdict == "running":
-            hint = "to stop that machine and replace it: certmesh standby promote --force"
+            hint = Sentence(
+                t"to stop that machine and replace it: "
+                t"{Command('certmesh standby promote --force')}"
+            )
         raise WithheldError(
             f"{failover.node.host} was {restore.promotion_blocked_reason}", hint=hint
         )

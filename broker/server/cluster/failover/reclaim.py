@@ -13,6 +13,7 @@ from a restore in three ways:
 from collections.abc import Iterable
 
 from broker.common.errors import ConflictError, MeshError, StorageError, WithheldError
+from broker.common.sentences import Command, Sentence, Wording
 from broker.common.units import Millis, UnixSeconds
 from broker.server.authority.keys import recovery_kit
 from broker.server.authority.signing import trust
@@ -28,7 +29,9 @@ from broker.wire.events import RosterSyncRequested
 from broker.wire.hosts.replacement import ServiceSteps
 from broker.wire.hosts.roster import TrustBundleContents
 
-RESTORE_HINT = "restore the newest backup on a new machine: certmesh backup restore FILE"
+RESTORE_HINT = Sentence(
+    t"restore the newest backup on a new machine: {Command('certmesh backup restore FILE')}"
+)
 
 
 def require_possible(failover: FailoverState) -> TrustBundleContents:
@@ -45,12 +48,13 @@ def require_possible(failover: FailoverState) -> TrustBundleContents:
     if body is None or not node.is_replaced:
         raise ConflictError(
             f"{node.host} does not know of a restore that has replaced it",
-            hint="to see what it needs: certmesh status",
+            hint=t"to see what it needs: {Command('certmesh status')}",
         )
     if node.ledger.is_shared:
         raise WithheldError(
             f"{node.host} cannot take its role back, because its ledger is in PostgreSQL",
-            hint="run certmesh backup create here, and restore that file on a new machine",
+            hint=t"run {Command('certmesh backup create')} here, and restore that file on a new "
+            t"machine",
         )
     _require_not_barred(node, body)
     return body
@@ -79,9 +83,14 @@ def _require_not_barred(
 
 
 def _build_running_error(node: NodeState, host: str, evidence: str) -> WithheldError:
-    hint = "if that machine was restored by mistake, switch it off, and repeat this command"
+    hint: Wording = (
+        "if that machine was restored by mistake, switch it off, and repeat this command"
+    )
     if host != node.host:
-        hint = f"use {host}; if it is not the primary, on that host: certmesh standby promote"
+        hint = Sentence(
+            t"use {host}; if it is not the primary, "
+            t"{Command('certmesh standby promote', on='that host')}"
+        )
     return WithheldError(f"the mesh still has a CA: {evidence}", hint=hint)
 
 

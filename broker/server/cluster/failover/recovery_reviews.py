@@ -9,8 +9,10 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
+from broker.common import sentences
 from broker.common.display.formatting import format_rfc3339
 from broker.common.errors import LedgerDamagedError, MeshError
+from broker.common.sentences import Command, Sentence, Wording
 from broker.common.text import abbreviate_list, truncate
 from broker.server.authority.revocation.kinds import ACTOR
 from broker.server.cluster.failover.gossip import verify_journal_head
@@ -35,9 +37,9 @@ from broker.wire.journal.records.failover import (
 ITEMS_LISTED_MAX = 12
 TEXT_LENGTH_MAX = 600
 SUMMARY_LENGTH_MAX = 1_000
-_REVOKE_UNLISTED = (
-    "certificates issued in the lost period are not listed; to revoke one: "
-    "certmesh cert revoke FILE"
+_REVOKE_UNLISTED = Sentence(
+    t"certificates issued in the lost period are not listed; to revoke one: "
+    t"{Command('certmesh cert revoke FILE')}"
 )
 
 
@@ -141,7 +143,7 @@ def open_for_revocations(
     batch.append(record, ACTOR)
 
 
-def describe(ledger: Ledger, row: ReviewRow) -> tuple[str, tuple[str, ...]]:
+def describe(ledger: Ledger, row: ReviewRow) -> tuple[str, tuple[Wording, ...]]:
     """Return the summary and advice that `certmesh review` shows for lost journal entries."""
     if row.rule == ROLLBACK_RULE:
         parts = [
@@ -152,8 +154,8 @@ def describe(ledger: Ledger, row: ReviewRow) -> tuple[str, tuple[str, ...]]:
     else:
         parts = [f"other hosts knew of revocations that {row.subject} had lost ({row.lost})"]
     gap = ledger.find_open_gap(row.review_id)
-    checks = ", ".join(f"certmesh {command}" for command in _iter_checks(ledger, gap))
-    actions = [f"repeat any lost change; check: {checks}", _REVOKE_UNLISTED]
+    checks = sentences.join(", ", map(sentences.format_command, _iter_checks(ledger, gap)))
+    actions = [Sentence(t"repeat any lost change; check: {checks}"), _REVOKE_UNLISTED]
     if gap is not None:
         start = f"between {format_rfc3339(gap.start_at)} and" if gap.start_at else "before"
         parts.append(
@@ -161,7 +163,7 @@ def describe(ledger: Ledger, row: ReviewRow) -> tuple[str, tuple[str, ...]]:
         )
         if host := gaps.find_awaited_host(ledger, gap):
             wait = f"start {host}, which returns them; only if it is gone for good, continue with"
-            actions.insert(0, f"{wait}: certmesh standby remove {host}")
+            actions.insert(0, Sentence(t"{wait}: {Command(f'certmesh standby remove {host}')}"))
     if row.rule != GAP_RULE:
         parts.append(f"revoked again: {row.kept}" if row.kept else "no revocation was missing")
     return truncate("; ".join(parts), SUMMARY_LENGTH_MAX), tuple(actions)
@@ -181,14 +183,18 @@ def _iter_checks(ledger: Ledger, gap: Gap | None) -> Iterator[str]:
         yield "ca slot list"  # a failover does not bring back old passphrases
 
 
-def _describe_starting_over(promotion: FailoverPromoted) -> str:
-    steps = "to do so, erase this CA with certmesh ca destroy, and restore the file"
+def _describe_starting_over(promotion: FailoverPromoted) -> Wording:
+    steps = Sentence(
+        t"to do so, erase this CA with {Command('certmesh ca destroy')}, and restore the file"
+    )
     if promotion.cause in RECOVERY_CAUSES:
         return steps
-    return f"{steps}; start it, and confirm with certmesh standby promote --force"
+    return Sentence(
+        t"{steps}; start it, and confirm with {Command('certmesh standby promote --force')}"
+    )
 
 
-def iter_copy_advice(node: NodeState, row: ReviewRow) -> Iterator[str]:
+def iter_copy_advice(node: NodeState, row: ReviewRow) -> Iterator[Wording]:
     """Name the copies that were made during a gap."""
     if (gap := node.ledger.find_open_gap(row.review_id)) is None:
         return

@@ -21,7 +21,12 @@ from broker.server.rules.policy.rules import ADDRESSES_MAX
 from broker.wire.cluster.backup import PostRestoreMemberToQuery, SubmitBundleFetchedAfterRestore
 from broker.wire.hosts.roster import TrustBundleContents
 from broker.wire.journal.records.failover import RESTORE_CAUSE
-from broker.wire.monitoring.problems import Action, Problem, ProblemCode, build_problem
+from broker.wire.monitoring.problems import (
+    Problem,
+    ProblemCode,
+    build_action,
+    build_problem,
+)
 from broker.wire.node import NodeEndpoint
 
 MACHINES_MAX = 4
@@ -133,7 +138,7 @@ def iter_problems(failover: FailoverState, now_ms: Millis) -> Iterator[Problem]:
             ProblemCode.RESTORE_OLD_MACHINE,
             f"a former {sighting.host}, which this CA has replaced, is running at "
             f"{sighting.address}; it {state}",
-            Action(
+            build_action(
                 "certmesh ca destroy",
                 sighting.address,
                 "switch it off, or erase its keys there, and not here",

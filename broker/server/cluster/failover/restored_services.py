@@ -6,6 +6,7 @@ The server may still present the revoked certificate, and no other view lists th
 import hashlib
 from collections.abc import Sequence
 
+from broker.common.sentences import Command, Sentence, Wording
 from broker.common.text import TEXT_LENGTH_MAX, abbreviate_list
 from broker.common.units import Millis
 from broker.server.cluster.failover.restored_identity import ACTOR
@@ -14,10 +15,16 @@ from broker.server.engine.core.batch import Batch
 from broker.server.engine.node.logic.revocations import MEMBER_KIND, make_key
 from broker.server.ledger.features.reviews import ReviewRow
 from broker.server.ledger.ledger import Ledger
+from broker.wire import released_wording
 from broker.wire.hosts.replacement import ReplacementStep, ServiceSteps, format_step
 from broker.wire.journal.facts import MergeConflict, MergeConflictReviewed
 from broker.wire.journal.records.failover import RESTORED_SERVICE_RULE
-from broker.wire.monitoring.problems import Action, Problem, ProblemCode, build_problem
+from broker.wire.monitoring.problems import (
+    Problem,
+    ProblemCode,
+    build_action,
+    build_problem,
+)
 
 SERVICES_LISTED_MAX = 5
 REVIEWS_SCANNED_MAX = 500
@@ -66,15 +73,18 @@ def is_awaited(ledger: Ledger, service: str, host: str) -> bool:
     return any((row.rule, row.subject) == review for row in ledger.reviews(REVIEWS_SCANNED_MAX))
 
 
-def describe(row: ReviewRow) -> tuple[str, tuple[str, ...]]:
+def describe(row: ReviewRow) -> tuple[Wording, tuple[Wording, ...]]:
     """Return the summary and advice that `certmesh review` shows."""
     service, _, host = row.subject.rpartition("@")
-    summary = (
-        f"restoring {host} revoked the certificate of its service {service}, and nothing renews "
-        f"it; `certmesh host show {host}` lists the steps for the whole host, or for this service "
-        f"alone, run these commands on {host}"
+    summary = Sentence(
+        t"restoring {host} revoked the certificate of its service {service}, and nothing renews "
+        t"it; `{Command(f'certmesh host show {host}')}` lists the steps for the whole host, or "
+        t"for this service alone, run these commands on {host}"
     )
-    return summary, (row.kept, row.lost)
+    return summary, (
+        released_wording.read_commands(row.kept),
+        released_wording.read_commands(row.lost),
+    )
 
 
 def build_warning(subjects: Sequence[str]) -> Problem:
@@ -82,13 +92,13 @@ def build_warning(subjects: Sequence[str]) -> Problem:
         ProblemCode.RESTORE_SERVICES_REVOKED,
         f"a restore revoked the certificates of {abbreviate_list(subjects, SERVICES_LISTED_MAX)}, "
         "which get no more CRLs either",
-        Action("certmesh review list", advice="add these services again"),
+        build_action("certmesh review list", advice="add these services again"),
     )
 
 
 def _format_to_fit(step: ReplacementStep) -> str:
     """Never truncate a command, because the rest might run with a different meaning."""
-    if len(line := format_step(step)) <= TEXT_LENGTH_MAX:
+    if len(line := format_step(step).text) <= TEXT_LENGTH_MAX:
         return line
     return (
         "this command is too long to list; see: certmesh backup verify FILE --kit-file KIT --json"

@@ -23,6 +23,7 @@ from broker.common.errors import (
 )
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
+from broker.common.sentences import Command
 from broker.common.units import Millis
 from broker.server.authority.revocation import memory as revocation_memory
 from broker.server.authority.signing.bundle import get_or_sign_trust_bundle
@@ -143,10 +144,13 @@ def release(
     if not request.force:
         raise WithheldError(
             f"{node.host} is {explain_hold(failover)}",
-            hint=f"to use this machine instead, and lose {lost}: certmesh standby promote --force",
+            hint=t"to use this machine instead, and lose {lost}: "
+            t"{Command('certmesh standby promote --force')}",
         )
     if not node.is_ca_unlocked():
-        raise CALockedError(f"the CA key on {node.host} is locked", hint="certmesh ca unlock")
+        raise CALockedError(
+            f"the CA key on {node.host} is locked", hint=Command("certmesh ca unlock")
+        )
     detail = f"this machine replaces the one at {hold.location.address} as {node.host}"
     if request.dry_run:
         return PromotionAnswer("would", max(node.term, hold.term) + 1, detail)

@@ -13,6 +13,7 @@ because stored replies are not replicated. A handler that defers its change to a
 """
 
 from broker.common import errors
+from broker.common.sentences import Command
 from broker.server.authority.keys import machine_key
 from broker.server.cluster.replication.state import ReplicationState
 from broker.server.engine.core.batch import Batch, StandbyTooOldError
@@ -114,7 +115,7 @@ def reject_if_applied(
     ):
         raise errors.ConflictError(
             "this request was already applied by the previous primary, which has the response",
-            hint="do not repeat it; to see what it changed: certmesh audit show",
+            hint=t"do not repeat it; to see what it changed: {Command('certmesh audit show')}",
             reason=Reason.REQUEST_ALREADY_APPLIED,
         )
 
@@ -158,7 +159,7 @@ def _require_recordable(replication: ReplicationState) -> None:
     try:
         standby_levels.require_support(replication.node, "forwarded commands", RequestForwarded)
     except StandbyTooOldError as error:
-        raise errors.ForbiddenError(error.detail, hint=error.hint) from None
+        raise errors.ForbiddenError(error.detail, hint=error.marked_hint) from None
 
 
 def _require_current_revocations(replication: ReplicationState, standby: MemberRow) -> None:

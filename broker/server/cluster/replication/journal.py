@@ -5,6 +5,7 @@ from msgspec.structs import replace
 from broker.common import errors
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
+from broker.common.sentences import Command
 from broker.common.units import Millis
 from broker.server.authority.keys import machine_key
 from broker.server.authority.keys.rollover_keys import get_fingerprint_of_ca_to_fetch
@@ -339,7 +340,7 @@ def _set_aside_divergent_entries(
     if election.highest_term <= own_term:
         raise errors.ForkedError(
             f"the journals differ at row {after.sequence + 1} within term {own_term}",
-            hint="two hosts wrote in the same term; on both: certmesh audit verify",
+            hint=t"two hosts wrote in the same term; {Command('certmesh audit verify', on='both')}",
         )
     orphaned = batch.truncate_journal_and_set_aside_entries(after)
     log(EventName.ROSTER_FORKED, after=after.sequence, orphaned=orphaned, term=own_term)

@@ -1,10 +1,9 @@
 """Handlers that list and close reviews of merge conflicts, gaps, thefts and restores."""
 
-from collections.abc import Iterator
-
-from msgspec.structs import replace
+from collections.abc import Iterable, Iterator
 
 from broker.common.errors import NotFoundError
+from broker.common.sentences import Command, Sentence, Wording
 from broker.common.units import UnixSeconds
 from broker.server.cluster.failover import recovery_reviews, restored_services
 from broker.server.cluster.replication import service_reviews, theft_reviews
@@ -19,8 +18,10 @@ from broker.server.engine.core.handler import handler
 from broker.server.engine.peers import gaps
 from broker.server.ledger.features.reviews import ReviewRow
 from broker.server.ledger.ledger import Ledger
+from broker.wire import command_spans
 from broker.wire.base import Ack
 from broker.wire.cluster import failover
+from broker.wire.command_spans import pack
 from broker.wire.ids import Service
 from broker.wire.journal.facts import ConflictSide, MergeConflictReviewed
 from broker.wire.journal.records.failover import (
@@ -31,7 +32,13 @@ from broker.wire.journal.records.failover import (
     ROLLBACK_RULE,
     THEFT_RULES,
 )
-from broker.wire.monitoring.problems import Action, Problem, ProblemCode, build_problem
+from broker.wire.monitoring.problems import (
+    Action,
+    Problem,
+    ProblemCode,
+    build_action,
+    build_problem,
+)
 
 REVIEWS_MAX = 500
 
@@ -48,18 +55,18 @@ def list_merge_conflict_reviews(
     rows = replication.ledger.reviews(max(1, min(request.limit, REVIEWS_MAX)), match=request.match)
     lines = []
     for row in rows:
-        line = describe_merge_conflict_review(replication.ledger, row)
         copies = recovery_reviews.iter_copy_advice(replication.node, row)
-        lines.append(replace(line, todo=(*copies, *line.todo)))
+        lines.append(describe_merge_conflict_review(replication.ledger, row, copies))
     return failover.MergeConflictListView(tuple(lines), replication.ledger.count_open_reviews())
 
 
 def describe_merge_conflict_review(
-    ledger: Ledger, row: ReviewRow
+    ledger: Ledger, row: ReviewRow, first_steps: Iterable[Wording] = ()
 ) -> failover.MergeConflictListEntry:
     """Describe a review, with current host names and addresses."""
     kept = _build_conflict_side_view(ledger, row.kept_side or parse_legacy_conflict_side(row.kept))
     lost = _build_conflict_side_view(ledger, row.lost_side or parse_legacy_conflict_side(row.lost))
+    summary: Wording
     if row.rule in GAP_RULES:
         summary, actions = recovery_reviews.describe(ledger, row)
         actions = (*theft_reviews.iter_lost_report_advice(ledger), *actions)
@@ -72,8 +79,16 @@ def describe_merge_conflict_review(
     else:
         summary, actions = describe_conflict(row.rule, row.subject, kept, lost)
     texts = (row.review_id, row.rule, row.subject, row.kept, row.lost)
+    todo = [Sentence(action) for action in (*first_steps, *actions)]
     return failover.MergeConflictListEntry(
-        *texts, row.at, row.sequence, summary, actions, kept, lost
+        *texts,
+        row.at,
+        row.sequence,
+        todo=tuple(step.text for step in todo),
+        todo_commands=tuple(map(command_spans.list_commands, todo)),
+        kept_side=kept,
+        lost_side=lost,
+        **pack(said=summary),
     )
 
 
@@ -110,7 +125,7 @@ def iter_review_warnings(ledger: Ledger) -> Iterator[Problem]:
         yield build_problem(
             ProblemCode.RESTORE_CHECKING,
             "the restored CA cannot tell whether it has lost changes until another host reconnects",
-            Action("certmesh status", advice="check again in two minutes"),
+            build_action("certmesh status", advice="check again in two minutes"),
         )
     others = len(services) + sum(rule in GAP_RULES | THEFT_RULES for rule in rules)
     if conflicts := conflicts - others:
@@ -164,7 +179,7 @@ def close_merge_conflict_review(
         if request.review_id and review.review_id.startswith(request.review_id)
     ]
     if len(matches) != 1:
-        raise NotFoundError("no such review", hint="certmesh review list")
+        raise NotFoundError("no such review", hint=Command("certmesh review list"))
     (review,) = matches
     theft = replication.ledger.find_open_theft(review.review_id)
     if theft is not None and not theft.step:

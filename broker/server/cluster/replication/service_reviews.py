@@ -2,6 +2,7 @@
 
 import shlex
 
+from broker.common.sentences import Command, Sentence
 from broker.server.authority.names import guest_text
 from broker.server.cluster.replication.logic.conflict_messages import ConflictText
 from broker.server.ledger.features.reviews import ReviewRow
@@ -28,15 +29,20 @@ def describe(
     hosts = {guest_text.get_host(ledger, one) for one in found}
     host = min(hosts) if len(hosts) == 1 else "HOST"
     subject = f"service {service.service} on {' or '.join(sorted(hosts))}"
-    grant = f"certmesh cert grant {service.service}@{host}"
+    target = f"{service.service}@{host}"
     if row.rule == "grant":
         options = shlex.join("--name" if word == "--add" else word for word in lost.value.split())
         summary = f"{subject} was changed on two primaries, and what {lost.by} added was lost"
-        return summary, (f"to add it again: {grant} {options}",)
+        return summary, (
+            Sentence(t"to add it again: {Command(f'certmesh cert grant {target} {options}')}"),
+        )
     winner = f"host {kept.value}" if kept.member_id else f"{kept.value} from {kept.by}"
     use = " --use client" if service.use == "client" else ""
     return f"{row.subject} was assigned twice: {winner} keeps it, and {subject} was revoked", (
-        f"if it is still needed, grant it another name: {grant}{use} --name NAME",
-        f"otherwise, on {host}: certmesh cert remove {service.service}",
-        "to see the names that it had: certmesh cert list --revoked",
+        Sentence(
+            t"if it is still needed, grant it another name: "
+            t"{Command(f'certmesh cert grant {target}{use} --name NAME')}"
+        ),
+        Sentence(t"otherwise, {Command(f'certmesh cert remove {service.service}', on=host)}"),
+        Sentence(t"to see the names that it had: {Command('certmesh cert list --revoked')}"),
     )

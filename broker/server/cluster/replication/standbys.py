@@ -1,6 +1,7 @@
 """Handlers that nominate, admit, remove and list standbys, and record drill results."""
 
 from broker.common.errors import ConflictError, MeshError, NotFoundError
+from broker.common.sentences import Command, Sentence, Wording
 from broker.common.settings import takeover
 from broker.common.units import Millis, UnixSeconds
 from broker.server.authority.keys import root_key
@@ -30,6 +31,7 @@ from broker.wire.cluster.failover import (
 from broker.wire.cluster.replication import ReportStandbyReady
 from broker.wire.cluster.signed_statements import KeyHolderRoleReport
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
+from broker.wire.command_spans import pack
 from broker.wire.events import BundleChanged, RoleChanged, RosterSyncRequested
 from broker.wire.ids import Service
 from broker.wire.journal.facts import StandbyNominated, StandbyReady, StandbyRemoved
@@ -85,7 +87,11 @@ def nominate_standby(
     member = _require_active_member(replication, request.host)
     if member.role in {"primary", "standby"}:
         # Nominating the primary is an error, not a no-op: it would still have no standby.
-        hint = "" if member.role == "standby" else "choose another host: certmesh host list"
+        hint = (
+            ""
+            if member.role == "standby"
+            else Sentence(t"choose another host: {Command('certmesh host list')}")
+        )
         is_standby = member.role == "standby"
         raise ConflictError(
             f"{member.host} is already a {member.role}", hint=hint, already=is_standby
@@ -93,7 +99,7 @@ def nominate_standby(
     if member.member_id in replication.node.presence.timer_ids:
         raise ConflictError(
             f"{member.host} runs from a timer, but a standby must run all the time",
-            hint=f"on {member.host}: certmesh up; then try again",
+            hint=t"{Command('certmesh up', on=member.host)}; then try again",
         )
     reject_possibly_impersonated_member(replication.authority, member, caller.now)
     standby_levels.require_member_supports_journal_format(replication.node, member)
@@ -119,11 +125,12 @@ def remove_standby(
     if member.host == replication.node.host:
         raise ConflictError(
             f"{member.host} is the primary, which cannot remove itself",
-            hint=f"hand over first: certmesh standby step-down, on {member.host}",
+            hint=t"hand over first: "
+            t"{Command('certmesh standby step-down', on=member.host, host_last=True)}",
         )
     if member.role != "standby" and not member.nominated:
         raise ConflictError(
-            f"{member.host} is not a standby", hint="certmesh standby list", already=True
+            f"{member.host} is not a standby", hint=Command("certmesh standby list"), already=True
         )
     if request.dry_run:
         return Ack()
@@ -162,7 +169,7 @@ def require_standby_nomination(
             an attacker with a stolen standby disk could have forged.
         NotAMemberError: An attacker could be impersonating the member.
     """
-    hint = f"on the primary: certmesh standby nominate {member.host}"
+    hint = Command(f"certmesh standby nominate {member.host}", on="the primary")
     if not member.nominated:
         raise ConflictError(
             f"{member.host} was not nominated", hint=hint, reason=Reason.STANDBY_NOT_NOMINATED
@@ -192,7 +199,7 @@ def trigger_roster_sync(
 def _require_active_member(replication: ReplicationState, host: str) -> MemberRow:
     member = replication.ledger.member_by_host(host)
     if member is None:
-        raise NotFoundError(f"no active host {host[:64]!r}", hint="certmesh host list")
+        raise NotFoundError(f"no active host {host[:64]!r}", hint=Command("certmesh host list"))
     return member
 
 
@@ -284,7 +291,7 @@ def _build_key_holder_list_entry(
         rank=rank,
         last_heard_at=_convert_boot_ms_to_unix_time(now_ms, now, heard_ms),
         reason=reason,
-        hint=hint,
+        **pack(hint=hint),
         missed_by=reachability.list_nodes_unable_to_reach_host(replication.failover, host, now_ms)
         if line_state == "ready"
         else (),
@@ -296,7 +303,7 @@ def _build_key_holder_list_entry(
 
 def _explain_replication_stall(
     replication: ReplicationState, member: MemberRow, now_ms: Millis
-) -> tuple[str, str] | None:
+) -> tuple[str, Wording] | None:
     """Return the reason and a hint if a standby has stopped advancing, however small its lag."""
     node = replication.node
     host = member.host
@@ -307,7 +314,7 @@ def _explain_replication_stall(
     if node.followers is not None and node.followers.is_stalled(host, head, now_ms):
         row = node.followers.get_durable_sequence(host)
         reason = f"lagging: replication has stopped at row {row} of {head}"
-        return reason, f"to see why, on {host}: certmesh status"
+        return reason, Sentence(t"to see why, {Command('certmesh status', on=host)}")
     return None
 
 
@@ -350,7 +357,7 @@ def _build_local_entry(
         last_heard_at=None,
         reason=reason or unreachable,
         often_off=node.settings.health.often_off,
-        hint=_make_unreachable_standby_hint(replication, node.host) if unreachable else "",
+        **pack(hint=_make_unreachable_standby_hint(replication, node.host) if unreachable else ""),
         gaps=replication.find_gaps(node.host, now_ms) if node.role == "standby" else (),
     )
 
@@ -395,7 +402,7 @@ def _judge_role_report(
     return _map_unready_reason_to_state(""), report.reason
 
 
-def _make_unreachable_standby_hint(replication: ReplicationState, host: str) -> str:
+def _make_unreachable_standby_hint(replication: ReplicationState, host: str) -> Wording:
     """Return a hint for an unreachable standby: fix its listener or its firewall."""
     node = replication.node
     membership = replication.node.membership
@@ -411,13 +418,13 @@ def _make_unreachable_standby_hint(replication: ReplicationState, host: str) -> 
             "[listen] mesh in its certmesh.toml must include "
             f"{reachability.format_endpoint_host_and_port(endpoint)}"
         )
-        return f"on {host}: certmesh doctor; {listen}"
+        return Sentence(t"{Command('certmesh doctor', on=host)}; {listen}")
     ports = f"{endpoint.enroll_port}, {endpoint.mesh_port}"
-    return (
-        f"on {host}, open the ports: nft insert rule inet filter input tcp dport '{{ {ports} }}' "
-        f"accept (ufw allow {ports.replace(' ', '')}/tcp, or firewall-cmd "
-        f"--add-port={{{ports.replace(' ', '')}}}/tcp); if they are already open, check the "
-        "address, on that host: certmesh doctor"
+    return Sentence(
+        t"on {host}, open the ports: nft insert rule inet filter input tcp dport '{{ {ports} }}' "
+        t"accept (ufw allow {ports.replace(' ', '')}/tcp, or firewall-cmd "
+        t"--add-port={{{ports.replace(' ', '')}}}/tcp); if they are already open, check the "
+        t"address, {Command('certmesh doctor', on='that host')}"
     )
 
 

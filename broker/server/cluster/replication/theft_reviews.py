@@ -10,6 +10,7 @@ from enum import StrEnum
 from itertools import count
 
 from broker.common.display import theft_text
+from broker.common.sentences import Command, Sentence, Wording
 from broker.common.settings.notify_targets import OPTION_KEYS
 from broker.server.authority.revocation.record import RECOVERY_ACTOR
 from broker.server.cluster.replication import key_custody
@@ -18,6 +19,7 @@ from broker.server.engine.node.state import NodeState
 from broker.server.ledger.features.thefts import TheftRow, build_record
 from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.rows import MemberRow
+from broker.wire import released_wording
 from broker.wire.ids import CAKeyCustody
 from broker.wire.journal.facts import MergeConflictReviewed
 from broker.wire.journal.records.revocation import is_theft
@@ -35,22 +37,34 @@ class Step(StrEnum):
     ACME = "acme"
 
 
-_INSTRUCTIONS = {
-    Step.COMMANDS: "find the request.forwarded rows from {host}, and undo the change before each "
-    "one that you do not recognize: certmesh audit show",
+_INSTRUCTIONS: dict[Step, Wording] = {
+    Step.COMMANDS: Sentence(
+        t"find the request.forwarded rows from {{host}}, and undo the change before each one that "
+        t"you do not recognize: {Command('certmesh audit show')}"
+    ),
     Step.DATABASE: "change the PostgreSQL password, end the database's open sessions, and give "
     "the new password to the remaining key holders",
-    Step.ALERTS: "once the new CA signs, replace the URL or secret of each alert target at its "
-    "receiver, and enter the new one: certmesh notify add --replace",
-    Step.CLIENTS: "once the new CA signs, remove the old root from browsers, phones and other "
-    "clients, and install the new one: certmesh ca export",
-    Step.EXTERNAL_ROOT: "once the new CA signs, have your external CA revoke its certificate for "
-    "the old root and sign the new one: certmesh ca request",
-    Step.SSH: "once the old SSH CA is revoked, check the SSH servers for intruders, and give "
-    "machines without a node the new CA keys and revocation lists: certmesh ssh export",
-    Step.ACME: "once the old CA has retired, look for ACME accounts that you do not recognize: "
-    "certmesh device list, certmesh device show DEVICE; to revoke one: "
-    "certmesh device revoke DEVICE --account ID",
+    Step.ALERTS: Sentence(
+        t"once the new CA signs, replace the URL or secret of each alert target at its receiver, "
+        t"and enter the new one: {Command('certmesh notify add --replace')}"
+    ),
+    Step.CLIENTS: Sentence(
+        t"once the new CA signs, remove the old root from browsers, phones and other clients, and "
+        t"install the new one: {Command('certmesh ca export')}"
+    ),
+    Step.EXTERNAL_ROOT: Sentence(
+        t"once the new CA signs, have your external CA revoke its certificate for the old root "
+        t"and sign the new one: {Command('certmesh ca request')}"
+    ),
+    Step.SSH: Sentence(
+        t"once the old SSH CA is revoked, check the SSH servers for intruders, and give machines "
+        t"without a node the new CA keys and revocation lists: {Command('certmesh ssh export')}"
+    ),
+    Step.ACME: Sentence(
+        t"once the old CA has retired, look for ACME accounts that you do not recognize: "
+        t"{Command('certmesh device list')}, {Command('certmesh device show DEVICE')}; to revoke "
+        t"one: {Command('certmesh device revoke DEVICE --account ID')}"
+    ),
 }
 
 
@@ -67,13 +81,13 @@ def open_if_stolen(node: NodeState, batch: Batch, member_id: str, reason: str, a
     if member is None or not is_theft(reason) or get_custody(ledger, member) != "held":
         return False
 
-    def open_review(step: str, advice: str) -> None:
+    def open_review(step: str, advice: Wording) -> None:
         review_id = _make_id(ledger, member_id, step)
         summary = f"{member.host} was stolen with the CA key"
-        row = TheftRow(review_id, member_id, step, summary, advice, batch.now)
+        row = TheftRow(review_id, member_id, step, summary, str(advice), batch.now)
         batch.append(build_record(row, member, node.host), actor)
 
-    open_review("", "replace the CA; to see the next step: certmesh status")
+    open_review("", Sentence(t"replace the CA; to see the next step: {Command('certmesh status')}"))
     for step in _list_applicable_steps(node, member):
         open_review(step, _INSTRUCTIONS[step].format(host=member.host))
     return True
@@ -114,14 +128,15 @@ def close(ledger: Ledger, batch: Batch, member_id: str, actor: str) -> None:
         batch.append(MergeConflictReviewed(row.review_id), actor)
 
 
-def describe(row: TheftRow) -> tuple[str, tuple[str, ...]]:
+def describe(row: TheftRow) -> tuple[str, tuple[Wording, ...]]:
     """Return the summary and advice that `certmesh review` shows."""
+    todo = (released_wording.read_commands(row.advice),)
     if not row.step:
-        return f"{row.summary}; closing this review dismisses all remaining steps", (row.advice,)
-    return f"{row.summary}; close this review when you have taken its step", (row.advice,)
+        return f"{row.summary}; closing this review dismisses all remaining steps", todo
+    return f"{row.summary}; close this review when you have taken its step", todo
 
 
-def iter_lost_report_advice(ledger: Ledger) -> Iterator[str]:
+def iter_lost_report_advice(ledger: Ledger) -> Iterator[Wording]:
     """Ask about each key holder whose revocation was recovered, because hosts keep no reasons."""
     for member in key_custody.list_revoked(ledger, by=RECOVERY_ACTOR):
         if get_custody(ledger, member) == "held":

@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from broker.common.errors import ConflictError, StorageError
+from broker.common.sentences import Command
 
 
 @contextmanager
@@ -29,7 +30,7 @@ def hold_broker_lock(path: Path) -> Iterator[None]:
             holder = os.pread(descriptor, 32, 0).decode(errors="replace").strip() or "unknown"
             raise ConflictError(
                 f"another broker (pid {holder}) holds the lock {path}",
-                hint="stop it with: certmesh down",
+                hint=t"stop it with: {Command('certmesh down')}",
             ) from None
         with contextlib.suppress(OSError):
             # The PID is only for the error message above. A full disk must not prevent startup.

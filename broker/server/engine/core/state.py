@@ -6,6 +6,7 @@ import msgspec
 
 from broker.common.runtime.metrics import MetricsRecorder
 from broker.common.runtime.throttle import PerKeyIntervalThrottle
+from broker.common.sentences import Sentence
 from broker.common.units import Millis, UnixSeconds
 from broker.server.engine.core.background import BackgroundJobs
 from broker.server.engine.core.caller import Caller
@@ -31,7 +32,7 @@ class StorageFailure(msgspec.Struct, frozen=True):
     since_ms: Millis
     at: UnixSeconds
     detail: str
-    hint: str
+    marked_hint: Sentence
 
 
 class CoreState(Subsystem):

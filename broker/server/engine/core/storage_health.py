@@ -33,9 +33,11 @@ def record_storage_failure(core: CoreState, failure: StorageError) -> None:
     core.storage_failed_ms = now_ms
     detail = failure.cause or failure.detail
     if core.storage is None:
-        core.storage = StorageFailure(now_ms, wall_clock_s(), detail, failure.hint)
+        core.storage = StorageFailure(now_ms, wall_clock_s(), detail, failure.marked_hint)
     elif core.ledger.is_offline:
-        core.storage = StorageFailure(core.storage.since_ms, core.storage.at, detail, failure.hint)
+        core.storage = StorageFailure(
+            core.storage.since_ms, core.storage.at, detail, failure.marked_hint
+        )
     count = core.error_throttle.count_occurrences_unless_throttled(
         ("storage", failure.detail), now_ms, LOG_INTERVAL_MS
     )

@@ -4,16 +4,22 @@ from broker.common.clock import boottime_ms
 from broker.common.errors import ClockSkewError
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
+from broker.common.sentences import Command, Sentence
 from broker.common.units import Millis, UnixSeconds
 from broker.server.engine.core.caller import Moment
 from broker.server.engine.node.logic import clock
 from broker.server.engine.node.state import NodeState
-from broker.wire.monitoring.problems import Action, Problem, ProblemCode, build_problem
+from broker.wire.monitoring.problems import (
+    Problem,
+    ProblemCode,
+    build_action,
+    build_problem,
+)
 
 LOG_INTERVAL_MS = 600_000
-CLOCK_HINT = (
-    "set this machine's clock (chrony, timesyncd); if it is correct and no host is reachable, "
-    "wait, or confirm it now: certmesh restart"
+CLOCK_HINT = Sentence(
+    t"set this machine's clock (chrony, timesyncd); if it is correct and no host is reachable, "
+    t"wait, or confirm it now: {Command('certmesh restart')}"
 )
 
 
@@ -71,7 +77,7 @@ def make_clock_skew_warning(node: NodeState, caller: Moment) -> Problem | None:
     return build_problem(
         ProblemCode.CLOCK_SKEWED,
         f"this machine's clock may be wrong{consequence}: {skew.reason}",
-        Action(advice=CLOCK_HINT),
+        build_action(advice=CLOCK_HINT),
     )
 
 

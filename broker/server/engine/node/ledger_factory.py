@@ -33,6 +33,7 @@ from broker.common.runtime.files import write_atomic
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
 from broker.common.runtime.paths import Paths
+from broker.common.sentences import Command
 from broker.common.settings.sections import Settings
 from broker.server.engine.node.membership import read_from_file_or_ledger
 from broker.server.ledger import schema
@@ -120,7 +121,7 @@ def require_sqlite_ledger_backend(settings: Settings) -> None:
     if settings.broker.database:
         raise ConflictError(
             "the ledger is in a database that other key holders may be using",
-            hint="run certmesh ledger migrate file, then try again",
+            hint=t"run {Command('certmesh ledger migrate file')}, then try again",
         )
 
 
@@ -171,7 +172,8 @@ def read_local_ledger(
                 raise ConflictError(
                     f"{paths.ledger} is from an earlier release, because the node has not "
                     "started since the upgrade",
-                    hint="run certmesh restart, or certmesh up if it is stopped, and try again",
+                    hint=t"run {Command('certmesh restart')}, or {Command('certmesh up')} if it "
+                    t"is stopped, and try again",
                 )
             yield rows
         return
@@ -295,7 +297,8 @@ def _verify_shared_journal(ledger: Ledger, known: JournalHead | None) -> None:
     if verdict.first_bad is not None:
         raise LedgerDamagedError(
             f"the journal in the database is corrupt at row {verdict.first_bad}: {verdict.detail}",
-            hint="on another host: certmesh audit verify; then restore the database from a backup",
+            hint=t"{Command('certmesh audit verify', on='another host')}; then restore the "
+            t"database from a backup",
         )
 
 

@@ -11,6 +11,7 @@ from broker.common.runtime.files import write_atomic_keep_group_read
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
 from broker.common.runtime.paths import Paths
+from broker.common.sentences import Command
 from broker.common.settings.sections import Settings
 from broker.server.ledger.ledger import Ledger
 from broker.wire.checksummed_json import encode_with_checksum, verify_checksum
@@ -38,9 +39,10 @@ def read_membership(paths: Paths) -> Membership | None:
     except MalformedMessageError as error:
         raise LedgerDamagedError(
             f"{paths.membership} is damaged: {error.detail}",
-            hint="on a key holder: certmesh backup restore FILE; on a member, move the file away, "
-            "then on the primary: certmesh invite create HOST --rejoin; then on this host: "
-            "certmesh join INVITE",
+            hint=t"{Command('certmesh backup restore FILE', on='a key holder')}; on a member, "
+            t"move the file away, then "
+            t"{Command('certmesh invite create HOST --rejoin', on='the primary')}; then "
+            t"{Command('certmesh join INVITE', on='this host')}",
         ) from None
 
 

@@ -10,6 +10,7 @@ from broker.common import rehearsal
 from broker.common.clock import boottime_ms
 from broker.common.display.rejoin_hint import REVOKED_REASONS
 from broker.common.errors import NoMeshError, NotPrimaryError, WithheldError
+from broker.common.sentences import Command
 from broker.common.units import Millis
 from broker.server.engine.core.state import CoreState
 from broker.server.engine.core.subsystem import Subsystem
@@ -362,13 +363,14 @@ class NodeState(Subsystem):
         if self.role == "primary" and self.fenced_by:
             raise NotPrimaryError(
                 f"{self.explain_fence()}, so it no longer acts as the CA",
-                hint="use the current primary; if there is none, see: certmesh status",
+                hint=t"use the current primary; if there is none, see: "
+                t"{Command('certmesh status')}",
             )
         if self.role == "primary":
             raise NotPrimaryError(
                 f"{self.host} is waiting to serve: "
                 f"{halted or self._explain_why_primary_is_inactive()}",
-                hint="to see what it needs: certmesh status"
+                hint=t"to see what it needs: {Command('certmesh status')}"
                 if self.hold_reason()
                 else "try again in a few seconds",
                 retry_after_ms=0 if self.hold_reason() else 1000,
@@ -396,7 +398,7 @@ class NodeState(Subsystem):
         if vacant_ms:
             raise NotPrimaryError(
                 f"{mesh} has no primary yet; one will be elected within {-(-vacant_ms // 1000)} s",
-                hint="try again then; to see the candidates: certmesh standby list",
+                hint=t"try again then; to see the candidates: {Command('certmesh standby list')}",
                 retry_after_ms=vacant_ms,
             )
         if vacant_ms is not None:
@@ -405,7 +407,7 @@ class NodeState(Subsystem):
             )
             raise NotPrimaryError(
                 f"{mesh} has no primary" + (f", and {blocker}" if blocker else ""),
-                hint="to see why no standby takes over: certmesh standby list",
+                hint=t"to see why no standby takes over: {Command('certmesh standby list')}",
             )
 
     def require_key_holder_role(self) -> MeshRow:
@@ -436,8 +438,10 @@ class NodeState(Subsystem):
         if restriction != "full":
             raise WithheldError(
                 f"{self.host} cannot make this change right now: {restriction}",
-                hint="start the other key holders, or confirm that they are down: "
-                "certmesh standby promote"
+                hint=(
+                    t"start the other key holders, or confirm that they are down: "
+                    t"{Command('certmesh standby promote')}"
+                )
                 if get_state_code(restriction) in {"caretaker", "isolated"}
                 else "wait until it can reach the mesh again; renewals and revocations still work",
                 retry_after_ms=5000,
@@ -559,7 +563,8 @@ class NodeState(Subsystem):
         if self.membership is None:
             raise NoMeshError(
                 "this host belongs to no mesh",
-                hint="run `certmesh init NAME` to create one, or `certmesh join INVITE`",
+                hint=t"run `{Command('certmesh init NAME')}` to create one, or "
+                t"`{Command('certmesh join INVITE')}`",
             )
         return self.membership
 

@@ -10,15 +10,21 @@ from collections.abc import Iterator
 
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
+from broker.common.sentences import Command, Sentence, Wording
 from broker.common.units import Millis
 from broker.server.engine.node.state import NodeState
 from broker.server.ledger.rows import MemberRow
 from broker.wire.hosts.roster import AuthenticatedPeer
-from broker.wire.monitoring.problems import Action, Problem, ProblemCode, build_problem
+from broker.wire.monitoring.problems import (
+    Problem,
+    ProblemCode,
+    build_action,
+    build_problem,
+)
 
-SEPARATE_CLONE_HINT = (
-    "on the primary: certmesh invite create {host}-2; then on the copy: "
-    "certmesh join --again --node-name {host}-2 INVITE"
+SEPARATE_CLONE_HINT = Sentence(
+    t"{Command('certmesh invite create {host}-2', on='the primary')}; then "
+    t"{Command('certmesh join --again --node-name {host}-2 INVITE', on='the copy')}"
 )
 """Commands that turn a clone into a separate member."""
 UNKNOWN_ADDRESS = "an unknown address"
@@ -72,10 +78,10 @@ def iter_cloned_member_warnings(node: NodeState, now_ms: Millis) -> Iterator[Pro
             ProblemCode.MEMBER_CLONED,
             f"two machines run as {host}{where}; one has a copy of the other's disk, and only "
             f"the {'first' if where else 'original'} is accepted",
-            Action(
-                advice="to make the copy a separate host, "
-                f"{SEPARATE_CLONE_HINT.format(host=host)}; if the copy is not yours, the key of "
-                f"{host} is compromised: certmesh host revoke {host}"
+            build_action(
+                advice=t"to make the copy a separate host, "
+                t"{SEPARATE_CLONE_HINT.format(host=host)}; if the copy is not yours, the "
+                t"key of {host} is compromised: {Command(f'certmesh host revoke {host}')}"
             ),
             host,
         )
@@ -85,13 +91,15 @@ def iter_warnings(node: NodeState) -> Iterator[Problem]:
     """Yield a warning with recovery steps if this machine is the clone."""
     if not node.mesh_view.original_address:
         return
-    fix = "stop this node: certmesh down"
+    fix: Wording = Sentence(t"stop this node: {Command('certmesh down')}")
     if node.role == "member":
-        fix = f"to make this machine a separate host, {SEPARATE_CLONE_HINT.format(host=node.host)}"
+        fix = Sentence(
+            t"to make this machine a separate host, {SEPARATE_CLONE_HINT.format(host=node.host)}"
+        )
     yield build_problem(
         ProblemCode.NODE_CLONED,
         f"another machine, at {node.mesh_view.original_address}, was already running as "
         f"{node.host}, so this "
         f"node's reports are ignored",
-        Action(advice=fix),
+        build_action(advice=fix),
     )

@@ -9,6 +9,7 @@ A gap ends at a promotion, and its ID derives from that promotion, so a closed g
 import hashlib
 from typing import NamedTuple
 
+from broker.common.sentences import Wording
 from broker.common.units import UnixSeconds
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.peers.former_primaries import PrimaryChange
@@ -87,7 +88,7 @@ def find_awaited_host(ledger: Ledger, gap: Gap) -> str | None:
     return next((row.host for row in standbys if row.member_id == gap.former_id), None)
 
 
-def extend_hint(ledger: Ledger, hint: str) -> str:
+def extend_hint(ledger: Ledger, hint: Wording) -> Wording:
     """Complete the hint for a name that this primary does not know."""
     if hosts := find_open(ledger).unmerged:
         hint += (

@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from typing import NoReturn
 
 from broker.common import errors
+from broker.common.sentences import Command, Sentence
 from broker.common.units import BACKDATE_S
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
@@ -35,7 +36,9 @@ REJECTION_AUDIT_QUOTA = RateQuota(10, 30 * 60_000)
 UNAUTHENTICATED_AUDIT_QUOTA = RateQuota(100, 10_000)
 """Shared quota of rejection audit rows for unauthenticated clients, which can use many
 addresses."""
-REMOTE_REJOIN_HINT = "certmesh join --again INVITE (if it lacks --again, leave the mesh first)"
+REMOTE_REJOIN_HINT = Sentence(
+    t"{Command('certmesh join --again INVITE')} (if it lacks --again, leave the mesh first)"
+)
 UNKNOWN_PEERS_MAX = 64
 UNKNOWN_PEER_TTL_S = 300
 """How long an unknown peer is listed. An active one sends a heartbeat every few seconds."""
@@ -223,7 +226,8 @@ def _verify_peer_against_roster(
         if guest is not None:
             raise errors.NotAMemberError(
                 f"{guest.label} is a service or device, not a host",
-                hint=f"to enroll it as a host: certmesh invite create {guest.label}-node",
+                hint=t"to enroll it as a host: "
+                t"{Command(f'certmesh invite create {guest.label}-node')}",
             )
         _reject_lost_namesake(node, peer)
         clock.require_trusted_clock(node, caller)  # the exception below goes by dates
@@ -236,13 +240,16 @@ def _verify_peer_against_roster(
         detail = "this certificate belongs to no known host"
         if _is_name_taken(node, peer):
             detail += f" ({NAME_TAKEN_REASON.format(host=peer.host)})"
-        raise errors.NotAMemberError(detail, hint="join again: certmesh join --again INVITE")
+        raise errors.NotAMemberError(
+            detail, hint=t"join again: {Command('certmesh join --again INVITE')}"
+        )
     member, certificate = record
     _reject_revoked_member_or_certificate(node, member, certificate)
     if certificate.not_after < caller.now:
         clock.require_trusted_clock(node, caller)
         raise errors.NotAMemberError(
-            f"the certificate of {member.host} has expired", hint="join again: certmesh join INVITE"
+            f"the certificate of {member.host} has expired",
+            hint=t"join again: {Command('certmesh join INVITE')}",
         )
     return member
 
@@ -271,7 +278,7 @@ def _find_member_renewed_after_backup(
         raise errors.NotAMemberError(
             f"this certificate of {peer.host} was issued after the backup that the CA was "
             "restored from, and is no longer accepted because a CA rollover has started",
-            hint=f"on the CA: certmesh invite create {peer.host} --rejoin",
+            hint=Command(f"certmesh invite create {peer.host} --rejoin", on="the CA"),
         )
     member = node.ledger.member(peer.member_id)
     if member is None or member.state != "active":
@@ -355,7 +362,9 @@ def _reject_as_revoked(node: NodeState, peer: AuthenticatedPeer) -> NoReturn:
     if node.get_mesh_row() is not None:  # the roster also knows whether the name has a new owner
         _reject_revoked_member(node, node.ledger.member(peer.member_id))
         _reject_lost_namesake(node, peer)
-    raise errors.RevokedError(f"{peer.host} was revoked", hint="on the CA: certmesh host list")
+    raise errors.RevokedError(
+        f"{peer.host} was revoked", hint=Command("certmesh host list", on="the CA")
+    )
 
 
 def _reject_lost_namesake(node: NodeState, peer: AuthenticatedPeer) -> None:

@@ -8,6 +8,7 @@ A standby that already cannot read the journal blocks nothing: refusing would no
 sync, and would break features that are in use. It is reported as not ready instead.
 """
 
+from broker.common.sentences import Command
 from broker.common.units import UnixSeconds
 from broker.server.engine.core.batch import Batch, StandbyTooOldError
 from broker.server.engine.node.state import NodeState
@@ -122,8 +123,8 @@ def _refuse_if_any(hosts: tuple[str, ...], feature: str) -> None:
         subject = f"standby {names} runs" if len(hosts) == 1 else f"standbys {names} run"
         raise StandbyTooOldError(
             f"{subject} an older certmesh release that cannot replicate {feature}",
-            hint=f"upgrade certmesh on {names} and restart it, then try again; if a standby is "
-            f"gone for good: certmesh standby remove {hosts[0]}",
+            hint=t"upgrade certmesh on {names} and restart it, then try again; if a standby is "
+            t"gone for good: {Command(f'certmesh standby remove {hosts[0]}')}",
         )
 
 

@@ -5,6 +5,7 @@ from msgspec.structs import replace
 from broker.common import errors
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
+from broker.common.sentences import Command
 from broker.common.units import Millis
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import DEFERRED, Caller, DeferredReply
@@ -33,7 +34,7 @@ def register_worker(
         raise errors.UnsupportedVersionError(
             f"{request.instance} uses wire version {request.wire}, but this broker uses "
             f"{WIRE_VERSION}",
-            hint="restart the node after an upgrade: certmesh restart",
+            hint=t"restart the node after an upgrade: {Command('certmesh restart')}",
         )
     for earlier in processes.workers.register(caller.identity, request, caller.now_ms, caller.key):
         publish_work_available(processes, batch, processes.leases.pop_leases_held_by(earlier))
@@ -121,15 +122,17 @@ def queue_process_restart(
     if not processes.workers.has_live_worker(Service.WATCHDOG):
         raise errors.UnavailableError(
             "cannot restart the process: the watchdog is not responding",
-            hint="certmesh ps; certmesh up",
+            hint=t"{Command('certmesh ps')}; {Command('certmesh up')}",
         )
     line = processes.programs.get(request.process)
     if line is None:
         raise errors.NotFoundError(
-            f"this node has no process named {request.process}", hint="certmesh ps"
+            f"this node has no process named {request.process}", hint=Command("certmesh ps")
         )
     if line.state == "STOPPING":
-        raise errors.ConflictError(f"{request.process} is being stopped", hint="certmesh ps")
+        raise errors.ConflictError(
+            f"{request.process} is being stopped", hint=Command("certmesh ps")
+        )
     restart = watchdog.PendingProcessRestart(line.program, line.pid, request.operator)
     start_ms = caller.now_ms
     if line.program == "broker":

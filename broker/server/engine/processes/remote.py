@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from broker.common import errors
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
+from broker.common.sentences import Command
 from broker.common.text import quote_if_unprintable
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
@@ -136,7 +137,9 @@ def authorize_remote_worker_host(
     processes.node.require_active_primary_role()
     member = processes.ledger.member_by_host(request.host)
     if member is None:
-        raise errors.NotFoundError(f"no active host {request.host!r}", hint="certmesh host list")
+        raise errors.NotFoundError(
+            f"no active host {request.host!r}", hint=Command("certmesh host list")
+        )
     if request.dry_run:
         return wire.RemoteWorkerView(
             grant_id="",
@@ -178,7 +181,7 @@ def revoke_remote_worker_host(
     if not grants:
         raise errors.NotFoundError(
             f"no renewal worker on {request.host!r} is authorized",
-            hint="certmesh worker list",
+            hint=Command("certmesh worker list"),
             already=any(row.host == request.host for row in processes.ledger.workers(LISTED_MAX)),
         )
     if not request.dry_run:
@@ -252,7 +255,7 @@ def _find_grant_for_key_registration(
     unbound = next((row for row in grants if not row.public_key), None)
     if unbound is not None and not processes.ledger.was_worker_key_ever_registered(public_key):
         return unbound
-    hint = f"on the CA: certmesh worker enroll {member.host}"
+    hint = Command(f"certmesh worker enroll {member.host}", on="the CA")
     if unbound is not None:
         raise errors.KeyRejectedError(
             f"this worker key of {member.host} was already used with another grant",

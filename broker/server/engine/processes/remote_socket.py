@@ -25,6 +25,7 @@ from broker.common.runtime.sockets import (
     parse_monitor_event,
 )
 from broker.common.runtime.zmq_curve_keys import load_server_key_pair
+from broker.common.sentences import Command, Sentence, Wording
 from broker.common.settings.advertised_addresses import split_host_and_port
 from broker.common.units import Millis
 from broker.server.engine.core.batch import Batch
@@ -141,7 +142,9 @@ class RemoteWorkerListener:
             if len(self._backlog) > BACKLOG_MAX or self._backlog_bytes > BACKLOG_BYTES_MAX:
                 self._close_after_flood(
                     f"too many waiting requests, the last from worker key {str(key)[:16]}",
-                    "stop that worker or revoke its key: certmesh worker list",
+                    Sentence(
+                        t"stop that worker or revoke its key: {Command('certmesh worker list')}"
+                    ),
                 )
                 return
 
@@ -216,11 +219,11 @@ class RemoteWorkerListener:
                 "check which hosts connect to this port, and restrict it with a firewall",
             )
 
-    def _close_after_flood(self, reason: str, hint: str) -> None:
+    def _close_after_flood(self, reason: str, hint: Wording) -> None:
         self._close_port()
         self._open_at = Millis(boottime_ms() + FLOOD_BACKOFF_MS)
         self.listener_state.error = reason
-        log(EventName.LISTENER_DELAYED, reason=reason, hint=hint)
+        log(EventName.LISTENER_DELAYED, reason=reason, hint=str(hint))
 
     def _handle_zap_request(self, frames: list[bytes]) -> list[bytes]:
         try:

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from broker.common import offboarding
 from broker.common.display.formatting import short_id
 from broker.common.errors import MeshError, NotPrimaryError, StorageError
+from broker.common.sentences import Command, Sentence
 from broker.server.authority.names import owners
 from broker.server.authority.sites import lists
 from broker.server.engine.core.batch import Batch, StandbyTooOldError
@@ -28,7 +29,7 @@ from broker.wire.hosts.enrollment import ListInvites
 from broker.wire.hosts.roster import RevokeMember
 from broker.wire.ids import Service
 from broker.wire.journal.facts import AccessEnded
-from broker.wire.monitoring.problems import Problem, ProblemCode
+from broker.wire.monitoring.problems import Problem, ProblemCode, build_warning
 from broker.wire.people import end_access as wire
 from broker.wire.people.login import BlockPerson
 from broker.wire.people.ssh import RevokeSSHUser
@@ -60,11 +61,11 @@ def _iter_open_invites(
     listed = invites.list_invites(access.roster.enrollment, batch, caller, ListInvites())
     for invite in listed.invites:
         if invite.state == "open" and invite.person and invite.person == owners.normalize(person):
-            text = (
-                f"the invite for {invite.host} can still enroll a host for {invite.person}; to "
-                f"end it: certmesh invite revoke {short_id(invite.invite_id)}"
+            text = Sentence(
+                t"the invite for {invite.host} can still enroll a host for {invite.person}; to "
+                t"end it: {Command(f'certmesh invite revoke {short_id(invite.invite_id)}')}"
             )
-            yield Problem(ProblemCode.INVITE_STILL_VALID, text, invite.host)
+            yield build_warning(ProblemCode.INVITE_STILL_VALID, text, invite.host)
 
 
 @dataclass

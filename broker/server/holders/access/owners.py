@@ -5,6 +5,7 @@ from collections.abc import Iterator, Sequence
 from msgspec.structs import replace
 
 from broker.common import errors
+from broker.common.sentences import Command
 from broker.common.units import UnixSeconds
 from broker.server.authority.names import label_history, owners
 from broker.server.authority.sites import device_rules, device_trust
@@ -80,7 +81,7 @@ def _require_may_change(found: owners.Credential, request: wire.SetOwner) -> Non
     if request.by_token_or_session and (found.kind not in kinds or found.people):
         raise errors.ForbiddenError(
             f"this caller can only give an owner to a {' or '.join(kinds)} that has none",
-            hint="on a CA host: certmesh access set-owner NAME PERSON",
+            hint=Command("certmesh access set-owner NAME PERSON", on="a CA host"),
         )
 
 
@@ -110,7 +111,8 @@ def _require_ownable_host(roster: RosterState, host: str) -> None:
     if host in owners.list_key_holders(roster.ledger):
         raise errors.ConflictError(
             f"{host} is the primary or a standby, which must not end with a person's access",
-            hint=f"if it is somebody's own machine, first: certmesh standby remove {host}",
+            hint=t"if it is somebody's own machine, first: "
+            t"{Command(f'certmesh standby remove {host}')}",
         )
     if older := host_releases.list_key_holders_before(roster.node, "0.6.0"):
         raise errors.ConflictError(
@@ -132,7 +134,7 @@ def _find(ledger: Ledger, request: wire.SetOwner, now: int) -> owners.Credential
         nouns = " or ".join(wire.KIND_NOUNS[kind] for kind in kinds)
         raise errors.NotFoundError(
             f"no active {nouns} is named {request.name[:80]!r}",
-            hint=gaps.extend_hint(ledger, "certmesh person list"),
+            hint=gaps.extend_hint(ledger, Command("certmesh person list")),
         )
     if len(found) > 1:
         raise errors.ConflictError(

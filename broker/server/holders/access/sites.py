@@ -6,6 +6,7 @@ Root and administrators change a list. A site's host sets only the first one, an
 from collections.abc import Iterator, Mapping, Sequence
 
 from broker.common import errors
+from broker.common.sentences import Command, on_host
 from broker.common.text import abbreviate_list
 from broker.server.authority.sites import ended_lists, lists
 from broker.server.authority.sites.lists import Service
@@ -125,7 +126,7 @@ def start_site_list(
         if service is None:
             raise errors.NotFoundError(
                 f"{member.host} has no service named {request.label[:80]!r}",
-                hint="add it first: certmesh cert add SERVICE",
+                hint=t"add it first: {Command('certmesh cert add SERVICE')}",
                 reason=Reason.NAME_UNKNOWN,
             )
         lists.start(ledger, batch, service, admitted)
@@ -224,8 +225,11 @@ def _choose_one(
         if service is not None and name in {service.name, guest.service}:
             raise errors.ConflictError(
                 f"{service.name} has no list of people",
-                hint=f"on {service.host.host}: certmesh cert edit {guest.service} --allow PERSON; "
-                "for a site that you configure, see certmesh trust check --managed",
+                hint=on_host(
+                    service.host.host,
+                    t"{Command(f'certmesh cert edit {guest.service} --allow PERSON')}; for a site "
+                    t"that you configure, see {Command('certmesh trust check --managed')}",
+                ),
             )
     import difflib  # noqa: PLC0415 (costs memory on every node, and only a typo needs it)
 
@@ -234,7 +238,7 @@ def _choose_one(
         f"no site is named {name[:80]!r}",
         hint=f"did you mean {' or '.join(dict.fromkeys(nearest))}?"
         if nearest
-        else "see certmesh person list",
+        else t"see {Command('certmesh person list')}",
     )
 
 

@@ -5,6 +5,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from broker.common import errors
+from broker.common.sentences import Command
 from broker.common.units import UnixSeconds
 from broker.server.authority.revocation.kinds import ACCOUNT_KIND
 from broker.server.authority.revocation.record import record_revocation
@@ -187,7 +188,7 @@ def build_unknown_account_error() -> errors.NotAMemberError:
 def build_eab_required_error() -> errors.EnrollmentClosedError:
     return errors.EnrollmentClosedError(
         "this CA requires external account binding (an EAB key ID and HMAC key)",
-        hint="on the CA: certmesh device invite LABEL --name NAME",
+        hint=Command("certmesh device invite LABEL --name NAME", on="the CA"),
     )
 
 

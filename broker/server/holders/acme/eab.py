@@ -6,6 +6,7 @@ A key stays valid until its guest is revoked, so a client that lost its account 
 from collections.abc import Iterator
 
 from broker.common.errors import BadCredentialError, CALockedError
+from broker.common.sentences import Command
 from broker.server.authority.keys.rollover_keys import get_inactive_ca_wrapping_key
 from broker.server.holders.acme.state import ACMEState
 from broker.server.ledger.rows import GuestRow
@@ -32,12 +33,12 @@ def verify_account_binding(acme: ACMEState, binding: ExternalAccountBinding) -> 
     ):
         raise BadCredentialError(
             "the EAB key ID and HMAC key do not match, or were not issued by this CA",
-            hint="to show both again, on the CA: certmesh device invite LABEL",
+            hint=t"to show both again, {Command('certmesh device invite LABEL', on='the CA')}",
         )
     if not guest.is_active:
         raise BadCredentialError(
             f"the device {guest.label} was revoked, so its EAB key is no longer valid",
-            hint=f"on the CA: certmesh device invite {guest.label} --name NAME",
+            hint=Command(f"certmesh device invite {guest.label} --name NAME", on="the CA"),
         )
     return guest
 
@@ -47,7 +48,9 @@ def _iter_candidate_eab_keys(acme: ACMEState, guest_id: str) -> Iterator[bytes]:
     mesh = acme.node.require_active_primary_role()
     unlocked = acme.authority.keys.opened
     if unlocked is None:
-        raise CALockedError(f"the CA key on {acme.node.host} is locked", hint="certmesh ca unlock")
+        raise CALockedError(
+            f"the CA key on {acme.node.host} is locked", hint=Command("certmesh ca unlock")
+        )
     yield binding_key(unlocked.wrapping_key, mesh.mesh_id, guest_id)
     rollover = acme.node.rollover()
     if rollover is not None:

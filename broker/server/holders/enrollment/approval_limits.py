@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 
 from broker.common.errors import BusyError, ThrottledError
+from broker.common.sentences import Command
 from broker.server.engine.core.logic.lockout import get_source_lockout_key
 
 PENDING_MAX = 256
@@ -17,7 +18,7 @@ PENDING_PER_SOURCE_MAX = 8
 RESERVED_SLOTS = 64
 """Queue slots reserved for source addresses that have no pending request yet."""
 RETRY_MS = 30_000
-HINT = "on the CA: certmesh approval list"
+HINT = Command("certmesh approval list", on="the CA")
 
 
 def check_approval_queue_has_room(

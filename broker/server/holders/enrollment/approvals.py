@@ -6,6 +6,7 @@ import msgspec
 
 from broker.common.display.wordlist import load_wordlist as wordlist
 from broker.common.errors import ApprovalExpiredError, ConflictError, NotFoundError, ThrottledError
+from broker.common.sentences import Command
 from broker.common.units import UnixSeconds
 from broker.server.authority.signing.issue import CertificateSubject
 from broker.server.engine.core.batch import Batch
@@ -97,7 +98,11 @@ def record_approval_decision(
         ApprovalExpiredError: The request has expired.
     """
     if row.state == "expired" or (row.state == "pending" and row.expires_at <= caller.now):
-        hint = "certmesh approval list" if row.method == approval.SERVICE_METHOD else "join again"
+        hint = (
+            Command("certmesh approval list")
+            if row.method == approval.SERVICE_METHOD
+            else "join again"
+        )
         raise ApprovalExpiredError(f"the request for {row.host} has expired", hint=hint)
     if row.state != "pending":
         is_same_decision = (row.state in {"approved", "issued"}) == decision.approve
@@ -109,9 +114,8 @@ def record_approval_decision(
             raise ConflictError(
                 f"this request asks for the names of the service {row.host} on {row.source}, but "
                 "the approval is not one for a service",
-                hint=f'add "method": "{approval.SERVICE_METHOD}" to the body, '
-                f"or run certmesh approval "
-                f"approve {row.approval_id}",
+                hint=t'add "method": "{approval.SERVICE_METHOD}" to the body, or run '
+                t"{Command(f'certmesh approval approve {row.approval_id}')}",
             )
         assert enrollment.grant_service_names is not None
         enrollment.grant_service_names(batch, caller, row, decision)
@@ -139,7 +143,9 @@ def _get_approval_or_raise(enrollment: EnrollmentState, approval_id: str) -> App
     enrollment.node.require_key_holder_role()
     row = enrollment.ledger.approval(approval_id)
     if row is None:
-        raise NotFoundError(f"approval {approval_id} not found", hint="certmesh approval list")
+        raise NotFoundError(
+            f"approval {approval_id} not found", hint=Command("certmesh approval list")
+        )
     return row
 
 

@@ -10,6 +10,7 @@ import msgspec
 from broker.common import errors
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
+from broker.common.sentences import Command, on_host
 from broker.common.units import UnixSeconds
 from broker.server.authority.keys.enrollment_secret import get_totp_enrollment_secret
 from broker.server.engine.core.batch import Batch
@@ -62,7 +63,8 @@ class JoinCredential(msgspec.Struct, frozen=True):
         if self.invite is not None:
             raise errors.InviteUsedError(
                 "this invite has already been used",
-                hint=f"to create a new one, on the CA: certmesh invite create {self.host}",
+                hint=t"to create a new one, "
+                t"{Command(f'certmesh invite create {self.host}', on='the CA')}",
             )
         raise errors.BadCredentialError(
             "this code has already been used", hint="wait up to 30 s for the next code"
@@ -120,19 +122,21 @@ def _verify_invite(
     if invite is None or invite.host != request.host:
         raise errors.BadCredentialError(
             "this invite is not valid for this mesh or this host",
-            hint=f"to create one, on the CA: certmesh invite create {request.host}",
+            hint=t"to create one, {Command(f'certmesh invite create {request.host}', on='the CA')}",
         )
     if invite.state == "revoked":
         raise errors.InviteUsedError("this invite was revoked", hint="ask for a new invite")
     if invite.state == "open" and invite.expires_at <= now:
         raise errors.InviteExpiredError(
             "this invite has expired",
-            hint=f"to create a new one, on the CA: certmesh invite create {invite.host}",
+            hint=t"to create a new one, "
+            t"{Command(f'certmesh invite create {invite.host}', on='the CA')}",
         )
     if invite.state == "open" and _is_invite_voided_by_failover(enrollment, invite):
         raise errors.InviteExpiredError(
             "this invite was created before a failover and is no longer valid",
-            hint=f"to create a new one, on the CA: certmesh invite create {invite.host}",
+            hint=t"to create a new one, "
+            t"{Command(f'certmesh invite create {invite.host}', on='the CA')}",
         )
     return JoinCredential(request.host, "invite", invite.state == "used", invite=invite)
 
@@ -152,7 +156,10 @@ def _verify_totp_code(
     if not mesh.enrollment_open:
         raise errors.EnrollmentClosedError(
             "TOTP enrollment is closed",
-            hint="on the CA: certmesh enrollment open, or certmesh invite create",
+            hint=on_host(
+                "the CA",
+                t"{Command('certmesh enrollment open')}, or {Command('certmesh invite create')}",
+            ),
         )
     window = enrollment.settings.enrollment.totp_window
     step = find_matching_time_step(

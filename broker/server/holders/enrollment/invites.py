@@ -13,6 +13,7 @@ from broker.common import errors
 from broker.common.display.formatting import format_datetime, short_id
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
+from broker.common.sentences import Command
 from broker.common.units import Millis, UnixSeconds
 from broker.server.authority.keys.state import TOTP_ROTATION_TTL_MS, PendingTOTPRotation
 from broker.server.authority.names import domain_grants, owners
@@ -58,7 +59,8 @@ def create_invite(
     if request.below:
         raise errors.MalformedMessageError(
             "a reusable invite cannot grant a domain",
-            hint="grant it once the host has joined: certmesh host names HOST --below DOMAIN",
+            hint=t"grant it once the host has joined: "
+            t"{Command('certmesh host names HOST --below DOMAIN')}",
         )
     fact = reusable.build_record(enrollment, mesh, request, caller.now, ttl_s)
     batch.append(fact, request.operator)
@@ -82,7 +84,7 @@ def _create_single_use_invite(
     if request.networks or request.approve:
         raise errors.MalformedMessageError(
             "only a reusable invite can be limited to networks or require approval",
-            hint=f"certmesh invite create '{request.host[:63]}*' --uses 1",
+            hint=Command(f"certmesh invite create '{request.host[:63]}*' --uses 1"),
         )
     host = validate_joining_host_name(request.host, mesh.domain)
     extra_sans = canonicalize_sans(request.sans)
@@ -178,15 +180,15 @@ def revoke_invite_with_members(
     if isinstance(invite, InviteRow):
         raise errors.ConflictError(
             f"the invite for {invite.host} is not reusable",
-            hint=f"certmesh host revoke {invite.host}",
+            hint=Command(f"certmesh host revoke {invite.host}"),
         )
     joined = (ledger.member(one) for one, _ in ledger.list_invite_redemptions(invite.invite_id))
     members = [member for member in joined if member is not None and member.state == "active"]
     if any(member.host == enrollment.node.host for member in members):
         raise errors.ConflictError(
             f"this invite enrolled {enrollment.node.host}, and the primary cannot revoke itself",
-            hint="omit --members, or hand over first: certmesh standby step-down, on "
-            + enrollment.node.host,
+            hint=t"omit --members, or hand over first: "
+            t"{Command('certmesh standby step-down', on=enrollment.node.host, host_last=True)}",
         )
     if not request.dry_run:
         if not invite.is_revoked:
@@ -213,7 +215,7 @@ def _find_invite(enrollment: EnrollmentState, prefix: str) -> InviteRow | Reusab
         *ledger.find_reusable_invites(prefix),
     ]
     if not prefix or len(matches) != 1:
-        raise errors.NotFoundError("invite not found", hint="certmesh invite list")
+        raise errors.NotFoundError("invite not found", hint=Command("certmesh invite list"))
     return matches[0]
 
 
@@ -274,7 +276,7 @@ def _require_domains_granted(
         options = " ".join(f"--below {domain}" for domain in missing)
         raise errors.AlreadyEnrolledError(
             f"{member.host} is already an active host, but was not granted {', '.join(missing)}",
-            hint=f"certmesh host names {member.host} {options}",
+            hint=Command(f"certmesh host names {member.host} {options}"),
         )
 
 
@@ -296,9 +298,12 @@ def _check_host_name_free_or_rejoinable(
     raise errors.AlreadyEnrolledError(
         f"{member.host} is already an active host"
         + (f", but its certificate does not include {', '.join(missing)}" if missing else ""),
-        hint=f"certmesh host names {member.host} {add_options}"
+        hint=Command(f"certmesh host names {member.host} {add_options}")
         if missing
-        else f"certmesh invite create {member.host} --rejoin, if the machine was rebuilt",
+        else (
+            t"{Command(f'certmesh invite create {member.host} --rejoin')}, if the machine was "
+            t"rebuilt"
+        ),
         already=not missing,
     )
 
@@ -392,14 +397,14 @@ def finish_totp_rotation(
     unlocked = enrollment.authority.keys.opened
     if unlocked is None:
         raise errors.CALockedError(
-            f"the CA key on {enrollment.node.host} is locked", hint="certmesh ca unlock"
+            f"the CA key on {enrollment.node.host} is locked", hint=Command("certmesh ca unlock")
         )
     rotation = keys.rotation
     if rotation is None or rotation.is_expired(caller.now_ms):
         keys.rotation = None
         raise errors.ConflictError(
             "no TOTP secret rotation is pending; nothing was changed",
-            hint="start again: certmesh enrollment rotate-totp",
+            hint=t"start again: {Command('certmesh enrollment rotate-totp')}",
         )
     window = enrollment.settings.enrollment.totp_window
     step = totp.find_matching_time_step(

@@ -12,6 +12,7 @@ from datetime import UTC, datetime
 import msgspec
 
 from broker.common.errors import AlreadyEnrolledError, ApprovalDeniedError, NameNotAllowedError
+from broker.common.sentences import Command
 from broker.common.text import replace_unprintable
 from broker.common.units import UnixSeconds
 from broker.server.authority.revocation.record import record_revocation
@@ -95,12 +96,12 @@ def reject_replacing_key_holder(member: MemberRow) -> None:
     if member.role == "primary":
         raise AlreadyEnrolledError(
             f"{member.host} is the primary of this mesh",
-            hint="first, on a standby: certmesh standby promote",
+            hint=t"first, {Command('certmesh standby promote', on='a standby')}",
         )
     if member.role != "member" or member.nominated:
         raise AlreadyEnrolledError(
             f"{member.host} is a standby of this mesh and holds its CA key",
-            hint=f"on the primary: certmesh standby remove {member.host}",
+            hint=Command(f"certmesh standby remove {member.host}", on="the primary"),
         )
 
 

@@ -17,6 +17,7 @@ from broker.common import errors
 from broker.common.clock import boottime_ms
 from broker.common.display.formatting import short_id
 from broker.common.duration import format_duration_floor
+from broker.common.sentences import Command, Sentence, Wording
 from broker.common.units import DAY_S, UnixSeconds
 from broker.server.authority.names import owners
 from broker.server.authority.names.name_registry import SHARED_CA_LABEL
@@ -32,7 +33,12 @@ from broker.server.rules.policy.names import filter_addresses_in_networks
 from broker.wire.hosts.enrollment import CreateInvite, JoinMeshRequest
 from broker.wire.hosts.invite import USES_MAX, is_for_host
 from broker.wire.journal import facts
-from broker.wire.monitoring.problems import Action, Problem, ProblemCode, build_problem
+from broker.wire.monitoring.problems import (
+    Problem,
+    ProblemCode,
+    build_action,
+    build_problem,
+)
 
 IN_FORCE_MAX = 100
 """Limit on the invites that are neither revoked nor expired. Every status examines them."""
@@ -59,17 +65,17 @@ def build_record(
     if not 1 <= request.uses <= USES_MAX:
         raise errors.MalformedMessageError(
             f"an invite for {request.host} needs a limit of 1 to {USES_MAX:,} uses",
-            hint=f"certmesh invite create '{request.host}' --uses 20",
+            hint=Command(f"certmesh invite create '{request.host}' --uses 20"),
         )
     if request.sans:
         raise errors.NameNotAllowedError(
             "a reusable invite cannot grant extra names, because all its hosts would share them",
-            hint="after a host has joined: certmesh host names HOST --add NAME",
+            hint=t"after a host has joined: {Command('certmesh host names HOST --add NAME')}",
         )
     if len(enrollment.ledger.list_reusable_invites_in_force(now)) >= IN_FORCE_MAX:
         raise errors.ConflictError(
             f"the limit of {IN_FORCE_MAX} reusable invites has been reached",
-            hint="revoke those that you no longer need; see certmesh invite list",
+            hint=t"revoke those that you no longer need; see {Command('certmesh invite list')}",
         )
     standby_levels.require_support(enrollment.node, "reusable invites", facts.ReusableInviteCreated)
     is_strict = mesh.policy.profile == "my-organization"
@@ -111,14 +117,14 @@ def require_admits(invite: ReusableInviteRow, request: JoinMeshRequest, now: Uni
     if invite.networks and not filter_addresses_in_networks([request.source], invite.networks):
         raise errors.ForbiddenError(
             f"this invite is not valid from the address {request.source}",
-            hint="join from one of the invite's networks; to see them, on the primary: "
-            "certmesh invite list",
+            hint=t"join from one of the invite's networks; to see them, "
+            t"{Command('certmesh invite list', on='the primary')}",
         )
     if not is_for_host(invite.pattern, request.host) or request.host in RESERVED_HOSTS:
         raise errors.NameNotAllowedError(
             f"this invite for {invite.pattern} cannot enroll a host named {request.host}",
-            hint="choose another name with --node-name, or get an invite for this host. On the "
-            f"CA: certmesh invite create {request.host}",
+            hint=t"choose another name with --node-name, or get an invite for this host; "
+            t"{Command(f'certmesh invite create {request.host}', on='the CA')}",
         )
 
 
@@ -130,11 +136,13 @@ def require_use_left(ledger: Ledger, invite: ReusableInviteRow, now: UnixSeconds
         )
 
 
-def _format_renewal_hint(invite: ReusableInviteRow) -> str:
-    return (
-        "to create a new one, on the primary: "
-        f"certmesh invite create '{invite.pattern}' --uses {invite.uses}; add --lifetime and the "
-        "old invite's options (on the primary: certmesh invite list)"
+def _format_renewal_hint(invite: ReusableInviteRow) -> Wording:
+    create = Command(
+        f"certmesh invite create '{invite.pattern}' --uses {invite.uses}", on="the primary"
+    )
+    return Sentence(
+        t"to create a new one, {create}; add --lifetime and the old invite's options "
+        t"({Command('certmesh invite list', on='the primary')})"
     )
 
 
@@ -193,7 +201,7 @@ def iter_warnings(ledger: Ledger, now: UnixSeconds) -> Iterator[Problem]:
             state = f"expires in {format_duration_floor(left_s)}"
         else:
             continue
-        action = Action(
+        action = build_action(
             f"certmesh invite revoke {short_id(invite.invite_id)}",
             advice="replace it in any template that needs it, and revoke it",
         )

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from broker.common import errors
 from broker.common.display.formatting import short_id
+from broker.common.sentences import Command
 from broker.common.units import UnixSeconds
 from broker.server.authority.names import owners
 from broker.server.authority.revocation.record import RECOVERY_ACTOR, record_revocation
@@ -49,7 +50,7 @@ def create_token(
         raise errors.MalformedMessageError(
             "a token name must be at most 64 lowercase letters, digits, dots, underscores or "
             "hyphens",
-            hint="certmesh token create grafana --scope read",
+            hint=Command("certmesh token create grafana --scope read"),
         )
     owners.check(enrollment.node, AccessKind.TOKEN, request.name, request.person, caller.now)
     active = enrollment.ledger.list_active_api_tokens(caller.now)
@@ -58,13 +59,13 @@ def create_token(
     if existing is not None:
         raise errors.ConflictError(
             f"an active token named {request.name} already exists",
-            hint=f"certmesh token revoke {request.name}, or choose another name",
+            hint=t"{Command(f'certmesh token revoke {request.name}')}, or choose another name",
             already=set(existing.scopes) == set(scopes),
         )
     if len(active) >= ACTIVE_MAX:
         raise errors.ConflictError(
             f"the limit of {ACTIVE_MAX} active tokens has been reached",
-            hint="revoke unused tokens; see certmesh token list",
+            hint=t"revoke unused tokens; see {Command('certmesh token list')}",
         )
     if enrollment.ledger.token(request.token_hash) is not None:
         raise errors.ConflictError("this token already exists", hint="generate a new token")
@@ -110,7 +111,7 @@ def revoke_token(
         ):
             raise errors.NotFoundError(
                 "no active token has this name or ID",
-                hint=gaps.extend_hint(node.ledger, "certmesh token list"),
+                hint=gaps.extend_hint(node.ledger, Command("certmesh token list")),
                 already=bool(matches),
             )
     with dry_run.stop_at_first_write(batch, is_dry_run=request.dry_run) as writer:
@@ -143,7 +144,7 @@ def authenticate_api_token(
         return _build_token_view(row, caller.now)
     error = errors.BadCredentialError(
         f"this token {_explain_why_token_is_invalid(row)}",
-        hint="create one: certmesh token create NAME",
+        hint=t"create one: {Command('certmesh token create NAME')}",
     )
     _audit_rejected_token(enrollment, batch, caller, request.source)
     try:

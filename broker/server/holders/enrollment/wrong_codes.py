@@ -13,7 +13,12 @@ from collections.abc import Iterator
 from broker.common.errors import BadCredentialError, BusyError
 from broker.server.holders.enrollment import approval_limits
 from broker.server.ledger.ledger import Ledger
-from broker.wire.monitoring.problems import Action, Problem, ProblemCode, build_problem
+from broker.wire.monitoring.problems import (
+    Problem,
+    ProblemCode,
+    build_action,
+    build_problem,
+)
 
 LIMIT = 100
 """Three of a million codes are valid at a time, so this many guesses succeed once in 3,333."""
@@ -36,7 +41,7 @@ def require_room_in_queue(ledger: Ledger) -> None:
     if sum(row.method == "totp" for row in pending) >= PENDING_MAX:
         raise BusyError(
             f"{REASON}, and {PENDING_MAX} requests with a code are already waiting for approval",
-            hint=f"ask for an invite, or have those requests decided {approval_limits.HINT}",
+            hint=t"ask for an invite, or have those requests decided {approval_limits.HINT}",
             retry_after_ms=approval_limits.RETRY_MS,
         )
 
@@ -48,7 +53,7 @@ def iter_problems(ledger: Ledger) -> Iterator[Problem]:
         yield build_problem(
             ProblemCode.ENROLLMENT_WRONG_CODES,
             f"{LIMIT} wrong codes were tried, so a host that joins with a code now needs approval",
-            Action(
+            build_action(
                 "certmesh enrollment open --reset",
                 advice="invites still work; see the audit log for who tried, and once that has "
                 "stopped",

@@ -11,6 +11,7 @@ from typing import cast
 from msgspec.structs import replace
 
 from broker.common import errors
+from broker.common.sentences import Command, Sentence
 from broker.common.units import UnixSeconds
 from broker.server.authority.names import owners
 from broker.server.authority.revocation.record import record_revocation
@@ -88,7 +89,8 @@ def _choose_scopes(
     if not scopes or not (active or request.csr or request.serial):
         raise errors.NotFoundError(
             f"{request.person} has no dashboard access yet",
-            hint=f"give a scope and a certificate: certmesh dashboard grant {request.person}",
+            hint=t"give a scope and a certificate: "
+            t"{Command(f'certmesh dashboard grant {request.person}')}",
         )
     return scopes
 
@@ -123,13 +125,14 @@ def _require_eligible_certificate(
     if guest is None or certificate is None or certificate.guest_id != guest.guest_id:
         raise errors.NotFoundError(
             f"there is no person {person} with the certificate {request.serial}",
-            hint=f"certmesh device show {person}",
+            hint=Command(f"certmesh device show {person}"),
         )
-    hint = f"make a new one: certmesh dashboard grant {person} -o FILE.p12"
+    hint = Sentence(t"make a new one: {Command(f'certmesh dashboard grant {person} -o FILE.p12')}")
     if guest.use != "client" or certificate.way not in MANUAL_ISSUE_METHODS:
         raise errors.ConflictError(
             f"certificate {certificate.serial} is not a client certificate that an operator issued",
-            hint="choose another label for the person: certmesh dashboard grant PERSON",
+            hint=t"choose another label for the person: "
+            t"{Command('certmesh dashboard grant PERSON')}",
         )
     if (state := _get_state(guests, certificate, now)) != "active":
         raise errors.ConflictError(
@@ -142,7 +145,7 @@ def _require_room(guests: GuestState, added: int) -> None:
     if added > 0 and len(guests.ledger.list_dashboard_grants()) + added > GRANTS_MAX:
         raise errors.ConflictError(
             f"the limit of {GRANTS_MAX} dashboard certificates has been reached",
-            hint="withdraw unused ones; see certmesh dashboard list",
+            hint=t"withdraw unused ones; see {Command('certmesh dashboard list')}",
         )
 
 
@@ -158,7 +161,10 @@ def withdraw_access(
     rows = [row for row in ledger.list_dashboard_grants(person) if serial in ("", row.serial)]
     if not rows and not ledger.had_dashboard_grant(person, serial):
         subject = f"certificate {serial} of {person}" if serial else person
-        hint = "certmesh dashboard list; to end sessions from a link: certmesh restart console"
+        hint = Sentence(
+            t"{Command('certmesh dashboard list')}; to end sessions from a link: "
+            t"{Command('certmesh restart console')}"
+        )
         raise errors.NotFoundError(
             f"{subject} has no dashboard access by certificate",
             hint=gaps.extend_hint(guests.ledger, hint),
@@ -217,14 +223,14 @@ def authenticate_certificate(
     if row is None or certificate is None or certificate.fingerprint != request.fingerprint:
         raise errors.BadCredentialError(
             "this certificate has no access to the dashboard",
-            hint="certmesh dashboard grant PERSON",
+            hint=Command("certmesh dashboard grant PERSON"),
         )
     grant = _describe(guests, row, caller.now)
     state = "revoked" if guests.node.does_bundle_revoke(row.grant_id, row.serial) else grant.state
     if state != "active":
         raise errors.BadCredentialError(
             f"this certificate {_PROBLEMS[state]}",
-            hint=f"certmesh dashboard grant {row.label} -o FILE.p12",
+            hint=Command(f"certmesh dashboard grant {row.label} -o FILE.p12"),
         )
     return wire.DashboardGrants((grant,))
 

@@ -2,6 +2,7 @@
 
 from broker.common.certfiles.pem import split_concatenated_der
 from broker.common.errors import NotFoundError
+from broker.common.sentences import Command
 from broker.server.authority.signing.issue import get_issuer_chain_for_leaf
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
@@ -21,7 +22,8 @@ def get_guest_certificate_chain(
     guest = guests.ledger.get_guest(row.guest_id) if row is not None else None
     if row is None or guest is None:
         raise NotFoundError(
-            f"no device has the certificate {request.serial}", hint="certmesh cert list --all"
+            f"no device has the certificate {request.serial}",
+            hint=Command("certmesh cert list --all"),
         )
     issuer = get_issuer_chain_for_leaf(guests.authority, row.certificate, row.not_after)
     chain = (row.certificate, issuer.issuing, *split_concatenated_der(issuer.cross))

@@ -9,6 +9,7 @@ from typing import get_args
 
 import msgspec
 
+from broker.common.sentences import Wording
 from broker.common.units import UnixSeconds
 from broker.server.engine.node.state import NodeState
 from broker.server.engine.peers import absence
@@ -17,7 +18,7 @@ from broker.server.ledger.queries import inventory
 from broker.server.rules.policy import renewal_schedule
 from broker.wire.certificates.guests import FileFormat
 from broker.wire.certificates.inventory import HolderKind
-from broker.wire.monitoring.problems import Action
+from broker.wire.monitoring.problems import Action, build_action
 
 SCAN_LIMIT = 256
 """Only this many certificates are checked, earliest expiry first."""
@@ -39,8 +40,8 @@ class OverdueGuest(msgspec.Struct, frozen=True):
     action: Action
 
     @property
-    def command(self) -> str:
-        return self.action.text
+    def command(self) -> Wording:
+        return self.action.marked_text
 
 
 def find_overdue_guests(node: NodeState, now: UnixSeconds) -> tuple[OverdueGuest, ...]:
@@ -76,7 +77,7 @@ def _advise_renewal(node: NodeState, row: inventory.InventoryRow) -> Action:
             return Action(f"certmesh cert renew {service.service}", member.host)
         return Action(f"certmesh cert show {service.service}@{member.host}")
     if not row.is_current:
-        return Action(
+        return build_action(
             f"certmesh device probe {row.holder}", advice="install its newest certificate, then run"
         )
     if node.ledger.find_dashboard_grant(row.serial) is not None and row.way == "made":
@@ -88,7 +89,7 @@ def _advise_renewal(node: NodeState, row: inventory.InventoryRow) -> Action:
         device = node.ledger.get_guest(row.holder_id)
         may_be_phone = device is not None and device.use == "client" and option.endswith("p12")
         advice = "for a phone, use --link in place of --format" if may_be_phone else ""
-        return Action(f"certmesh device make {row.holder}{option}", advice=advice)
+        return build_action(f"certmesh device make {row.holder}{option}", advice=advice)
     return Action(f"certmesh device show {row.holder}")
 
 

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 from broker.common.certfiles.key_types import get_key_type
 from broker.common.display import wildcards
 from broker.common.errors import ConflictError, MalformedMessageError, NotFoundError
+from broker.common.sentences import Command
 from broker.common.units import UnixSeconds
 from broker.server.authority.keys.cross_certificate_status import (
     list_external_name_constraint_warnings,
@@ -115,7 +116,7 @@ def _read_key_type(row: GuestCertificateRow) -> str:
 
 def _build_guest_not_found_error(guests: GuestState, label: str) -> NotFoundError:
     error = lookup.build_not_found_error(label)
-    hint = gaps.extend_hint(guests.ledger, error.hint)
+    hint = gaps.extend_hint(guests.ledger, error.marked_hint)
     return NotFoundError(error.detail, hint=lost_entries.extend_hint(guests.node, hint, label))
 
 
@@ -222,14 +223,14 @@ def _check_unchanged(
         add_options = " ".join(f"--add {name}" for name in new_names)
         raise ConflictError(
             f"device {guest.label} already exists with the names {', '.join(guest.names)}",
-            hint="omit --name, or add the names first: certmesh device names "
-            f"{guest.label} {add_options}",
+            hint=t"omit --name, or add the names first: "
+            t"{Command(f'certmesh device names {guest.label} {add_options}')}",
         )
     if request.use is not None and request.use != guest.use:
         raise ConflictError(
             f"{guest.label} is a {guest.use}, not a {request.use}",
-            hint="choose another label, or revoke the device first: certmesh device "
-            f"revoke {guest.label}",
+            hint=t"choose another label, or revoke the device first: "
+            t"{Command(f'certmesh device revoke {guest.label}')}",
         )
 
 
@@ -332,7 +333,9 @@ def _revoke_lost(guests: GuestState, batch: Batch, request: wire.RevokeGuest) ->
     node = guests.node
     name = request.label
     if guests.ledger.member_by_host(name):
-        raise NotFoundError(f"{name} is a host, not a device", hint=f"certmesh host revoke {name}")
+        raise NotFoundError(
+            f"{name} is a host, not a device", hint=Command(f"certmesh host revoke {name}")
+        )
     at = lost_entries.find_last_loss(node)
     known = guests.ledger.find_active_guest_by_label(name)
     if known is not None and (at is None or known.created_at < at):
@@ -355,8 +358,8 @@ def _require_certificate_of_guest(guests: GuestState, guest: GuestRow, serial: s
     if row is None or row.holder_id != guest.guest_id:
         raise NotFoundError(
             f"{guest.label} has no certificate with serial number {serial}",
-            hint=f"see {guest_text.format_command(guests.ledger, guest, 'show')}; to revoke any "
-            f"certificate by serial: certmesh cert revoke {serial}",
+            hint=t"see {guest_text.format_command(guests.ledger, guest, 'show')}; to revoke any "
+            t"certificate by serial: {Command(f'certmesh cert revoke {serial}')}",
         )
     return row
 

@@ -3,6 +3,7 @@
 import msgspec
 
 from broker.common.errors import ConflictError, RevokedError
+from broker.common.sentences import Command
 from broker.common.units import BACKDATE_S, UnixSeconds
 from broker.server.authority.keys.cross_certificate_status import find_domain_that_all_cas_permit
 from broker.server.authority.revocation.record import reject_compromised_key
@@ -76,7 +77,7 @@ def issue_guest_certificate(
         raise ConflictError(
             f"{guest.label} has no granted names, only ACME access to subdomains of "
             f"{', '.join(guest.below)}",
-            hint=f"certmesh device names {guest.label} --add NAME",
+            hint=Command(f"certmesh device names {guest.label} --add NAME"),
         )
     if not order.is_new_guest or names != guest.names:
         check_guest_may_use_names(guests, guest, names, caller.now, order.proven)

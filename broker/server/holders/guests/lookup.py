@@ -1,6 +1,7 @@
 """Find the guest that an operator means. Any service also answers to `SERVICE@HOST`."""
 
 from broker.common.errors import ConflictError, NotFoundError
+from broker.common.sentences import Command
 from broker.common.text import abbreviate_list
 from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.rows import GuestRow
@@ -22,7 +23,7 @@ def build_not_found_error(label: str) -> NotFoundError:
     noun, command = (
         ("service", "cert list --services") if "@" in label else ("device", "device list")
     )
-    return NotFoundError(f"{noun} {label[:80]!r} not found", hint=f"certmesh {command}")
+    return NotFoundError(f"{noun} {label[:80]!r} not found", hint=Command(f"certmesh {command}"))
 
 
 def require_unambiguous(ledger: Ledger, label: str, guest: GuestRow) -> None:

@@ -3,6 +3,7 @@
 from collections.abc import Collection, Iterable
 
 from broker.common.errors import ConflictError, ForbiddenError, NameNotAllowedError
+from broker.common.sentences import Command
 from broker.common.units import UnixSeconds
 from broker.server.authority.names import guest_text, name_registry, shared_names
 from broker.server.engine.peers import standby_levels
@@ -36,7 +37,7 @@ def require_available_guest_label(guests: GuestState, label: str) -> str:
     if guests.ledger.find_revocation_blocking_host_name(label) is not None:
         raise ConflictError(
             f"the name {label} was revoked",
-            hint=f"to release the name: certmesh host reinstate {label}",
+            hint=t"to release the name: {Command(f'certmesh host reinstate {label}')}",
         )
     return label
 
@@ -149,7 +150,7 @@ def list_names_needing_acme_challenge(guest: GuestRow, names: Iterable[str]) -> 
         raise NameNotAllowedError(
             f"{', '.join(ungranted[:8])}: not granted to {guest.label} (allowed: "
             f"{', '.join(allowed[:8])})",
-            hint=f"on the CA: certmesh device names {guest.label} --add {ungranted[0]}",
+            hint=Command(f"certmesh device names {guest.label} --add {ungranted[0]}", on="the CA"),
         )
     return tuple(name for name in requested if name not in guest.names)
 
@@ -189,6 +190,7 @@ def check_guest_may_use_names(
     if unproven:
         raise NameNotAllowedError(
             f"{guest.label} has not passed a challenge for {unproven[0]}",
-            hint=f"grant it instead: certmesh device names {guest.label} --add {unproven[0]}",
+            hint=t"grant it instead: "
+            t"{Command(f'certmesh device names {guest.label} --add {unproven[0]}')}",
         )
     check_names_allowed_and_unused(guests, guest, requested, now, already_granted=guest.names)

@@ -9,6 +9,7 @@ a different certificate, so a stable mesh writes nothing.
 from collections.abc import Callable, Iterator
 
 from broker.common.errors import ConflictError, MalformedMessageError, NotFoundError
+from broker.common.sentences import Command
 from broker.common.settings.probe_target import (
     TARGETS_MAX,
     choose_server_name,
@@ -86,7 +87,7 @@ def change_guest_probes(
     if len(targets) > TARGETS_MAX:
         raise ConflictError(
             f"{guest.label} can have at most {TARGETS_MAX} probe targets",
-            hint=f"certmesh device probe {guest.label} --remove TARGET",
+            hint=Command(f"certmesh device probe {guest.label} --remove TARGET"),
         )
     if targets != before:
         standby_levels.require_support(guests.node, "device probes", GuestProbesChanged)

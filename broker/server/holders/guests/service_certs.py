@@ -9,6 +9,7 @@ import shlex
 from msgspec.structs import replace
 
 from broker.common import errors
+from broker.common.sentences import Command, Sentence, Wording
 from broker.server.authority.names import guest_text, issuance_quota
 from broker.server.authority.revocation.record import revoke_guest
 from broker.server.engine.core import dry_run
@@ -56,7 +57,7 @@ def authorize_member_for_service_certs(
     host = request.host or (caller.forwarded.host if caller.forwarded else guests.node.host)
     member = guests.ledger.member_by_host(host)
     if member is None:
-        raise errors.NotFoundError(f"no active host {host!r}", hint="certmesh host list")
+        raise errors.NotFoundError(f"no active host {host!r}", hint=Command("certmesh host list"))
     existing = guests.ledger.find_service(member.member_id, request.label)
     if existing is None:
         report = guests.node.deployments.find_report(member.member_id, request.label)
@@ -83,7 +84,8 @@ def authorize_member_for_service_certs(
     elif request.use and request.use != existing.use:
         raise errors.ConflictError(
             f"service {existing.label} already exists for a different use: {existing.use}",
-            hint=f"choose another label, or run certmesh cert revoke {existing.service}@{host}",
+            hint=t"choose another label, or run "
+            t"{Command(f'certmesh cert revoke {existing.service}@{host}')}",
         )
     elif request.lifetime_s or request.follow_policy:
         grants.set_service_lifetime(
@@ -132,7 +134,7 @@ def sign_service_csr(
     return RenewalAnswer(issue_guest_certificate(guests, batch, caller, guest, order))
 
 
-def _format_grant_hint(guests: GuestState, label: str, host: str) -> str:
+def _format_grant_hint(guests: GuestState, label: str, host: str) -> Wording:
     """Offer the names that the service last had on this host, as before the host rejoined."""
     revoked = guests.ledger.guests((label, ""), EARLIER_GRANTS_MAX, revoked=True)
     services = (one for one in revoked if one.is_service and one.service == label)
@@ -145,9 +147,9 @@ def _format_grant_hint(guests: GuestState, label: str, host: str) -> str:
         options += "" if last.use == "server" else f" --use {last.use}"
         lead = ""
     lead += "grant it a name" if host == guests.node.host else "on the CA"
-    return (
-        f"{lead}: certmesh cert grant {label}@{host} {options}; "
-        f"if it is not needed, on {host}: certmesh cert remove {label}"
+    return Sentence(
+        t"{lead}: {Command(f'certmesh cert grant {label}@{host} {options}')}; if it is not "
+        t"needed, {Command(f'certmesh cert remove {label}', on=host)}"
     )
 
 

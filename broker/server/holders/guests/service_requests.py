@@ -11,8 +11,9 @@ import shlex
 
 from msgspec.structs import replace
 
-from broker.common import errors
+from broker.common import errors, sentences
 from broker.common.display.formatting import short_id
+from broker.common.sentences import Command, Sentence, Wording
 from broker.common.text import truncate
 from broker.common.units import UnixSeconds
 from broker.server.authority.names import domain_grants, shared_names
@@ -84,7 +85,7 @@ def require_names_granted(
     if row is not None and row.state == "denied" and row.expires_at > caller.now:
         raise _make_denial(row, guest)
     sharings = _check_grantable(guests, caller, request.label, service, guest, missing)
-    remark = ""
+    remark: Wording = ""
     if domain_grants.find(guests.ledger, member):
         params = grants.NewGuestParams(
             request.label, missing, service.use, host_id=member.member_id
@@ -138,17 +139,17 @@ def _take_names(
     caller: Caller,
     member: MemberRow,
     params: grants.NewGuestParams,
-) -> str:
+) -> Wording:
     """Grant the names if the member's domains cover them all, and otherwise return why not."""
     label = params.label
-    objection = "it does not cover client certificates"
+    objection: Wording = "it does not cover client certificates"
     if params.use == "server":
         new_label = "" if guests.ledger.find_service(member.member_id, label) else label
         objection = domain_grants.find_objection(
             guests.node, caller, member, new_label, params.names
         )
     if objection:
-        return f"the domain grant of {member.host} does not apply: {objection}"
+        return Sentence(t"the domain grant of {member.host} does not apply: {objection}")
     _add_names(guests, batch, caller, params, member.host)
     domains = domain_grants.find(guests.ledger, member)
     for name in params.names:
@@ -182,7 +183,7 @@ def grant_approved_names(
     if member is None or member.state != "active":
         raise errors.NotFoundError(
             f"{row.source}, which made this request, is no longer a member",
-            hint=f"certmesh approval deny {short_id(row.approval_id)}",
+            hint=Command(f"certmesh approval deny {short_id(row.approval_id)}"),
         )
     params = grants.NewGuestParams(
         row.host, row.sans, service.use, host_id=service.member_id, share=decision.share
@@ -228,32 +229,32 @@ def _check_member_may_ask(guests: GuestState, caller: Caller, member: MemberRow)
         raise errors.ThrottledError(
             f"rate limit exceeded: {member.host} asked for the names of {REQUEST_QUOTA.burst} "
             "services in a short time",
-            hint=f"on the CA: certmesh cert grant SERVICE@{member.host} --name NAME",
+            hint=Command(f"certmesh cert grant SERVICE@{member.host} --name NAME", on="the CA"),
             retry_after_ms=REQUEST_QUOTA.every_ms,
         )
 
 
 def _build_note(
-    host: str, use: GuestUse, names: tuple[str, ...], sharings: list[SharedName], remark: str
+    host: str, use: GuestUse, names: tuple[str, ...], sharings: list[SharedName], remark: Wording
 ) -> str:
     note = f"approving lets the host {host} obtain {use} certificates for these names"
     if domains := [n.removeprefix(WILDCARD_PREFIX) for n in names if n.startswith(WILDCARD_PREFIX)]:
         note += f"; a wildcard covers every host directly under {', '.join(domains)}"
     ordered = sorted(sharings, key=lambda one: not one.needs_consent)
     parts = (note, *(one.describe() for one in ordered), remark)
-    return "; ".join(filter(None, parts))[:NOTE_LENGTH_MAX]
+    return sentences.join("; ", filter(None, parts)).text[:NOTE_LENGTH_MAX]
 
 
 def _make_pending_error(
-    request: ApprovalRow | ApprovalRequested, sharings: list[SharedName], remark: str
+    request: ApprovalRow | ApprovalRequested, sharings: list[SharedName], remark: Wording
 ) -> errors.ApprovalPendingError:
     names = truncate(", ".join(request.sans), NAMES_TEXT_LENGTH_MAX)
     shared = next((f"; {one.describe()}" for one in sharings if one.needs_consent), "")
     command = f"approval approve {short_id(request.approval_id)}{' --share' if shared else ''}"
     return errors.ApprovalPendingError(
         f"the request of service {request.host} for {names} needs approval{shared}"
-        + (f"; {remark}" if remark else ""),
-        hint=f"on the CA: certmesh {command}",
+        + (Sentence(t"; {remark}") if remark else ""),
+        hint=Command(f"certmesh {command}", on="the CA"),
     )
 
 
@@ -265,5 +266,5 @@ def _make_denial(row: ApprovalRow, guest: GuestRow | None) -> errors.ApprovalDen
     reason = f": {truncate(row.reason, NAMES_TEXT_LENGTH_MAX)}" if row.reason else ""
     return errors.ApprovalDeniedError(
         f"{row.operator or 'the CA'} denied the names of service {row.host}{reason}",
-        hint=f"to grant them after all, on the CA: certmesh {command} {options}",
+        hint=t"to grant them after all, {Command(f'certmesh {command} {options}', on='the CA')}",
     )

@@ -6,6 +6,7 @@ from shlex import quote
 from msgspec.structs import replace
 
 from broker.common.errors import ConflictError, ForbiddenError, NotFoundError, WithheldError
+from broker.common.sentences import Command, Sentence
 from broker.server.authority.revocation.record import RECOVERY_ACTOR, record_revocation
 from broker.server.authority.sites import lists
 from broker.server.engine.core.batch import Batch, StandbyTooOldError
@@ -79,10 +80,10 @@ def _choose_labels_to_block(ledger: Ledger, request: wire.BlockPerson) -> list[s
         own = substitute
     if labels := list(filter(None, dict.fromkeys((own, *users)))):
         return labels
-    hint = "see certmesh login list"
+    hint = Sentence(t"see {Command('certmesh login list')}")
     if id_token_rules.is_person_label(substitute):
-        command = f"certmesh login block {quote(name)} --force"
-        hint += f"; to refuse future sign-ins with this name: {command}"
+        command = Command(f"certmesh login block {quote(name)} --force")
+        hint += Sentence(t"; to refuse future sign-ins with this name: {command}")
     raise NotFoundError(f"the CA has no record of a sign-in by {name[:80]!r}", hint=hint)
 
 
@@ -105,12 +106,12 @@ def unblock_person(
     if not (label := _find_label(ledger, request.label)):
         raise NotFoundError(
             f"no block has the label {request.label[:80]!r}",
-            hint="use the label that certmesh login list shows",
+            hint=t"use the label that {Command('certmesh login list')} shows",
         )
     if request.new_account and request.by_token_or_session:
         raise ForbiddenError(
             "an API token or a dashboard session cannot give a label to another account",
-            hint=f"certmesh login unblock {label} --new-account",
+            hint=Command(f"certmesh login unblock {label} --new-account"),
         )
     released = tuple(ledger.list_person_ids(label)) if request.new_account else ()
     if blocks := tuple(block.last_serial for block in list_open_blocks(ledger, label)):
@@ -123,7 +124,7 @@ def unblock_person(
     elif released:
         raise ConflictError(
             f"{label} is not blocked, so the old account may still have certificates",
-            hint=f"first run: certmesh login block {label}",
+            hint=t"first run: {Command(f'certmesh login block {label}')}",
         )
     linked = {name for row in ledger.list_login_certificates(label)[-1:] for name in row.names}
     linked.update(ledger.list_labels_that_used_name(label))

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from broker.common.display import login_text
 from broker.common.errors import MalformedMessageError
+from broker.common.sentences import Command
 from broker.server.authority.signing.bundle import get_or_sign_trust_bundle
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
@@ -20,10 +21,16 @@ from broker.server.holders.ssh import authority
 from broker.wire.base import Ack
 from broker.wire.ids import Service
 from broker.wire.journal.records.login import LoginConfigured, LoginDisabled
-from broker.wire.monitoring.problems import Action, Problem, ProblemCode, build_problem
+from broker.wire.monitoring.problems import (
+    Problem,
+    ProblemCode,
+    build_action,
+    build_problem,
+)
 from broker.wire.people import login as wire
 from broker.wire.people.ssh import NAME_PATTERN, ROLES_MAX
 from broker.wire.people.ssh_trust import SSHAnchors
+from broker.wire.released_wording import read_commands
 
 LOCAL_PROVIDER_FAILURE = "login-provider-failure"
 
@@ -121,21 +128,25 @@ def iter_login_warnings(node: NodeState) -> Iterator[Problem]:
             yield build_problem(
                 ProblemCode.LOGIN_PORT_CLOSED,
                 login_text.PORT_IS_OFF,
-                Action(advice=login_text.PORT_ADVICE),
+                build_action(advice=login_text.PORT_ADVICE),
             )
     elif raw := node.ledger.get_local_value(LOCAL_PROVIDER_FAILURE):
         failure = msgspec.json.decode(raw, type=wire.ReportProvider)
         if failure.issuer == config.issuer:
             text = f"nobody can sign in through {node.host}"
             yield build_problem(
-                ProblemCode.LOGIN_PROVIDER_UNUSABLE, text, subject=node.host, detail=failure.error
+                ProblemCode.LOGIN_PROVIDER_UNUSABLE,
+                text,
+                subject=node.host,
+                detail=read_commands(failure.error),
             )
     if node.role == "primary" and node.ledger.is_login_config_restored():
         yield build_problem(
             ProblemCode.LOGIN_RESTORED,
             "a restore or rollback may have brought back old sign-in rules",
-            Action(
+            build_action(
                 "certmesh login enable",
-                advice="check them with certmesh login list, then confirm or correct them",
+                advice=t"check them with {Command('certmesh login list')}, then confirm or "
+                t"correct them",
             ),
         )

@@ -6,6 +6,7 @@ from itertools import accumulate
 
 from broker.common.duration import format_duration_floor
 from broker.common.errors import ForbiddenError
+from broker.common.sentences import Command
 from broker.common.text import abbreviate_list
 from broker.wire.people.login import CLAIM_LENGTH_MAX, LoginConfig, VerifiedClaims
 from broker.wire.people.ssh import NAME_PATTERN
@@ -90,8 +91,8 @@ def map_roles(config: LoginConfig, claims: VerifiedClaims) -> tuple[str, ...]:
         causes.append(_explain_unmatched_email(claims))
     raise ForbiddenError(
         f"{(claims.email or claims.subject)[:80]!r} has no role: {', and '.join(causes)}",
-        hint="an administrator must correct the provider's claims or group memberships, or add a "
-        "rule with certmesh login enable",
+        hint=t"an administrator must correct the provider's claims or group memberships, or add a "
+        t"rule with {Command('certmesh login enable')}",
     )
 
 

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from broker.common.certfiles import ssh as ssh_files
 from broker.common.errors import ConflictError, ForbiddenError, WithheldError
+from broker.common.sentences import Command
 from broker.common.units import BACKDATE_S, UnixSeconds
 from broker.server.authority.keys.cross_certificate_status import find_domain_that_all_cas_permit
 from broker.server.authority.names import owners
@@ -142,7 +143,8 @@ def _require_unblocked(ledger: Ledger, person_id: str, *names: str) -> None:
             if not block.lifted:
                 raise ForbiddenError(
                     f"{block.label} is blocked",
-                    hint=f"an administrator can run: certmesh login unblock {block.label}",
+                    hint=t"an administrator can run: "
+                    t"{Command(f'certmesh login unblock {block.label}')}",
                 )
 
 
@@ -152,8 +154,9 @@ def _require_owner(ledger: Ledger, person_id: str, *names: str) -> None:
         if ledger.list_person_ids(name)[:1] not in ([], [person_id]):
             raise ForbiddenError(
                 f"{name} belongs to another account, which signed in first",
-                hint=f"if yours replaces it, an administrator can run: certmesh login block {name}"
-                f" && certmesh login unblock {name} --new-account",
+                hint=t"if yours replaces it, an administrator can run: "
+                t"{Command(f'certmesh login block {name}')} && "
+                t"{Command(f'certmesh login unblock {name} --new-account')}",
             )
 
 
@@ -190,7 +193,7 @@ def _require_only_primary(roster: RosterState, caller: Caller, label: str) -> No
     except WithheldError as error:
         raise WithheldError(
             f"{label} has never signed in, and {error.detail}",
-            hint=f"an administrator must {error.hint}",
+            hint=t"an administrator must {error.marked_hint}",
         ) from None
 
 

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from broker.common import errors
 from broker.common.certfiles.x509_fields import format_serial
+from broker.common.sentences import Command
 from broker.common.units import UnixSeconds
 from broker.server.cluster.failover.gossip import verify_signed_renewal_authorization
 from broker.server.engine.core.batch import Batch
@@ -100,7 +101,9 @@ def _verify_renewal_delegation(
             f"the certificate of {peer.host} has expired", hint="renew it on that host"
         )
     if renewal.node.membership is None:
-        raise errors.NoMeshError("this host belongs to no mesh", hint="certmesh join INVITE")
+        raise errors.NoMeshError(
+            "this host belongs to no mesh", hint=Command("certmesh join INVITE")
+        )
     statement = verify_signed_renewal_authorization(renewal.failover, mandate)
     if not _is_delegation_issued_to_peer(statement, peer):
         raise errors.ForbiddenError(

@@ -15,6 +15,7 @@ from broker.common import errors
 from broker.common.certfiles.x509_fields import format_serial
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
+from broker.common.sentences import Command
 from broker.common.units import UnixSeconds
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
@@ -113,7 +114,8 @@ def _verify_key_possession(
             lost = errors.NotAMemberError("the CA has lost the record of its certificate")
             refusals.record(renewal, member, lost, now)
         raise errors.NotAMemberError(
-            "this certificate belongs to no known host", hint="join again: certmesh join INVITE"
+            "this certificate belongs to no known host",
+            hint=t"join again: {Command('certmesh join INVITE')}",
         )
     if not _is_signed_by(key, mesh, request):
         raise errors.BadCredentialError(

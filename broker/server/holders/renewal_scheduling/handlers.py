@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 
 from broker.common import errors
+from broker.common.sentences import Command
 from broker.server.authority.keys.machine_key import reject_possibly_impersonated_member
 from broker.server.authority.signing import issue
 from broker.server.authority.signing.trust import schedule_renewal_if_chain_outdated
@@ -150,7 +151,7 @@ def _enforce_valid_certificate_limit(
     if wait_ms > 0:
         raise errors.ThrottledError(
             f"{member.host} already has more than {THROTTLE_CERTIFICATE_COUNT} valid certificates",
-            hint="check its hooks and probes: certmesh hook log",
+            hint=t"check its hooks and probes: {Command('certmesh hook log')}",
             retry_after_ms=wait_ms,
         )
 
@@ -238,7 +239,9 @@ def force_own_certificate_renewal(
         ClockSkewError: This node is the primary and its clock is too far off to sign.
     """
     if renewal.node.membership is None:
-        raise errors.NoMeshError("this host belongs to no mesh", hint="certmesh join INVITE")
+        raise errors.NoMeshError(
+            "this host belongs to no mesh", hint=Command("certmesh join INVITE")
+        )
     if renewal.node.role == "primary":
         issuer = renewal.authority.get_unlocked_issuer_or_raise()
         issue.check_clock_accurate_enough_to_sign(renewal.authority, caller, issuer)
@@ -289,10 +292,12 @@ def start_hook_test(
         UnavailableError: No renewal worker is running.
     """
     if renewal.node.membership is None:
-        raise errors.NoMeshError("this host belongs to no mesh", hint="certmesh join INVITE")
+        raise errors.NoMeshError(
+            "this host belongs to no mesh", hint=Command("certmesh join INVITE")
+        )
     if not renewal.processes.workers.has_live_worker(Service.RENEWAL):
         raise errors.UnavailableError(
-            "no renewal process is running, so hooks cannot run", hint="certmesh ps"
+            "no renewal process is running, so hooks cannot run", hint=Command("certmesh ps")
         )
     return _queue_task_for_local_worker(
         renewal, batch, caller, work.DryRunHook(renewal.node.host, request.hook)

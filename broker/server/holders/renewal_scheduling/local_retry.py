@@ -11,6 +11,7 @@ from collections.abc import Iterator
 
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
+from broker.common.sentences import Command, Sentence, Wording
 from broker.common.units import Millis, UnixSeconds
 from broker.server.cluster.failover import address_search
 from broker.server.engine.core.batch import Batch
@@ -30,9 +31,9 @@ from broker.wire.node import NodeEndpoint
 from broker.wire.processes.work import RenewOwnCertificate
 
 LOCAL_OUTDATED = "outdated"
-REJOIN_HINT = (
-    "on the primary: certmesh invite create {host} --rejoin; then on this host: "
-    "certmesh join --again INVITE"
+REJOIN_HINT = Sentence(
+    t"{Command('certmesh invite create {host} --rejoin', on='the primary')}; then "
+    t"{Command('certmesh join --again INVITE', on='this host')}"
 )
 """Commands to rejoin for a host that has no usable certificate."""
 UNDEPLOYED_STATES: frozenset[ServedState] = frozenset({"failed", "stale"})
@@ -184,7 +185,7 @@ def _iter_known_ca_endpoints(renewal: RenewalState, now_ms: Millis) -> Iterator[
         yield node.membership.primary
 
 
-def describe_certificate_recovery(renewal: RenewalState, now: UnixSeconds) -> str:
+def describe_certificate_recovery(renewal: RenewalState, now: UnixSeconds) -> Wording:
     """Describe how this node recovers from having no valid certificate, for a status warning."""
     if renewal.node.role == "primary":
         return "it will renew as soon as the CA key is unlocked and this host is serving"

@@ -5,6 +5,7 @@ these checks use what outlasts it: the member ID, the key and the list of host c
 """
 
 from broker.common import errors
+from broker.common.sentences import Command, Sentence, Wording, on_host
 from broker.server.engine.node.logic import revocations
 from broker.server.engine.peers.peer_auth import REMOTE_REJOIN_HINT
 from broker.server.holders.renewal_scheduling.authorization import (
@@ -44,7 +45,7 @@ def require_trusted(renewal: RenewalState, member: MemberRow, certificate: Certi
     if certificate.serial not in get_member_newest_and_served_serials(renewal, member):
         raise errors.NotAMemberError(
             f"this certificate of {member.host} has been superseded by newer ones",
-            hint=f"if its disk was restored, rejoin; {hint}",
+            hint=t"if its disk was restored, rejoin; {hint}",
         )
 
 
@@ -84,7 +85,7 @@ def require_revocations_known(
         return
     raise errors.CertificateExpiredError(
         f"the CA was restored, and no other host has told it whether {host} was revoked",
-        hint=f"{WITNESS_ADVICE} {suggest_remedy(policy, host, now - certificate.not_after)}",
+        hint=t"{WITNESS_ADVICE} {suggest_remedy(policy, host, now - certificate.not_after)}",
     )
 
 
@@ -111,11 +112,14 @@ def _has_grace_changed(renewal: RenewalState, term: int) -> bool:
     )
 
 
-def suggest_remedy(policy: Policy, host: str, overdue_s: int) -> str:
+def suggest_remedy(policy: Policy, host: str, overdue_s: int) -> Wording:
     """Prefer a grace period, because rejoining revokes the host's services."""
     command = expired_grace.suggest_command(policy, overdue_s)
-    return f"on the CA: {command}" if command else format_rejoin_hint(host)
+    return on_host("the CA", command) if command else format_rejoin_hint(host)
 
 
-def format_rejoin_hint(host: str) -> str:
-    return f"on the CA: certmesh invite create {host} --rejoin; on this host: {REMOTE_REJOIN_HINT}"
+def format_rejoin_hint(host: str) -> Wording:
+    return Sentence(
+        t"{Command(f'certmesh invite create {host} --rejoin', on='the CA')}; on this host: "
+        t"{REMOTE_REJOIN_HINT}"
+    )

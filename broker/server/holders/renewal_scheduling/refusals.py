@@ -7,13 +7,14 @@ from cryptography import x509
 from cryptography.x509.oid import NameOID
 
 from broker.common.errors import CertificateExpiredError, MeshError
+from broker.common.sentences import Command
 from broker.common.units import DAY_S, UnixSeconds
 from broker.server.holders.renewal_scheduling import old_key
 from broker.server.holders.renewal_scheduling.state import RenewalRefusal, RenewalState
 from broker.server.ledger.rows import CertificateRow, MemberRow
 from broker.server.rules.pki.chain import check_issued_by, parse_der_certificate
 from broker.server.rules.policy import expired_grace
-from broker.wire.monitoring.problems import Action
+from broker.wire.monitoring.problems import Action, build_action
 
 LASTS_S = DAY_S
 """A running host asks again within the hour."""
@@ -46,9 +47,9 @@ def find(
     renewal: RenewalState, member: MemberRow, certificate: CertificateRow | None, now: UnixSeconds
 ) -> tuple[str, Action] | None:
     """Return the reason and the remedy if the CA has refused a host, or would after a restore."""
-    rejoin = f"certmesh invite create {member.host} --rejoin"
+    rejoin = Command(f"certmesh invite create {member.host} --rejoin")
     if (refusal := _find_current(renewal, member, now)) is not None:
-        return refusal.detail, Action(rejoin)
+        return refusal.detail, build_action(rejoin)
     if certificate is None or certificate.not_after > now or member.state != "active":
         return None
     mesh = renewal.node.get_mesh_row()
@@ -58,7 +59,7 @@ def find(
         old_key.require_revocations_known(renewal, policy, certificate, now)
     except CertificateExpiredError as error:
         command = expired_grace.suggest_command(policy, now - certificate.not_after) or rejoin
-        return error.detail, Action(command, advice=old_key.WITNESS_ADVICE)
+        return error.detail, build_action(command, advice=old_key.WITNESS_ADVICE)
     return None
 
 

@@ -9,6 +9,7 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from broker.common.errors import ConflictError, NotFoundError
+from broker.common.sentences import Command
 from broker.common.units import UnixSeconds
 from broker.server.engine.core.batch import Batch, StandbyTooOldError
 from broker.server.engine.core.caller import Caller
@@ -40,10 +41,10 @@ def request_service_renewal(
     node.require_active_primary_role()
     member = renewal.ledger.member_by_host(host)
     if member and (obstacle := find_obstacle(node, member, caller.now)):
-        raise ConflictError(obstacle, hint=f"on {host}: certmesh cert renew {label}")
+        raise ConflictError(obstacle, hint=Command(f"certmesh cert renew {label}", on=host))
     report = node.deployments.find_report(member.member_id, label) if member else None
     if member is None or report is None:
-        raise NotFoundError(f"{host} reports no service {label}", hint="certmesh status")
+        raise NotFoundError(f"{host} reports no service {label}", hint=Command("certmesh status"))
     last = get_progress(renewal, member.member_id, label, caller.now)
     if last is not None and last.state == "waiting":
         return Ack()

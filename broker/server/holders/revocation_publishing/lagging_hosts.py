@@ -17,7 +17,12 @@ from broker.server.holders.revocation_publishing import proxy_checks
 from broker.server.holders.revocation_publishing.positions import SSH_HOST_EVENT
 from broker.server.holders.revocation_publishing.state import PublishingState
 from broker.wire.hosts.renewal import CRL_REISSUE_BITS
-from broker.wire.monitoring.problems import Action, Problem, ProblemCode, build_problem
+from broker.wire.monitoring.problems import (
+    Problem,
+    ProblemCode,
+    build_action,
+    build_problem,
+)
 
 GRACE_S = 60
 """A healthy host has a revocation well within this time."""
@@ -65,7 +70,7 @@ def iter_enforcement_warnings(publishing: PublishingState, caller: Moment) -> It
                 ProblemCode.REVOCATION_UNENFORCED,
                 f"{host} has not confirmed a revocation, so its {verifiers} may still admit the "
                 f"holder",
-                Action("certmesh doctor", host, "start it, or if it is running"),
+                build_action("certmesh doctor", host, "start it, or if it is running"),
                 host,
             )
             if len(publishing.unenforced_hosts) == WARNINGS_MAX:

@@ -26,7 +26,12 @@ from broker.server.rules.pki import ocsp
 from broker.server.rules.pki.authority import compute_sha256_fingerprint
 from broker.server.rules.pki.issuer import Issuer
 from broker.wire.ids import Service
-from broker.wire.monitoring.problems import Action, Problem, ProblemCode, build_problem
+from broker.wire.monitoring.problems import (
+    Problem,
+    ProblemCode,
+    build_action,
+    build_problem,
+)
 from broker.wire.revocation.ocsp import GetOCSPResponse, OCSPReply
 
 
@@ -68,7 +73,9 @@ def iter_ocsp_warnings(publishing: PublishingState, caller: Moment) -> Iterator[
             ProblemCode.OCSP_RECOVERING,
             f"OCSP answers tryLater for valid certificates, because {silent[0]} may know of a lost "
             f"revocation",
-            Action(f"certmesh host revoke {silent[0]}", advice="start that host, or if it is gone"),
+            build_action(
+                f"certmesh host revoke {silent[0]}", advice="start that host, or if it is gone"
+            ),
             silent[0],
         )
     elif not publishing.ledger.is_shared and find_doubt(publishing, caller) == "isolated":
@@ -76,7 +83,9 @@ def iter_ocsp_warnings(publishing: PublishingState, caller: Moment) -> Iterator[
             ProblemCode.OCSP_ISOLATED,
             "OCSP answers tryLater for valid certificates, because another key holder may be the "
             "primary too",
-            Action("certmesh standby promote", advice="start that host, or if it is really down"),
+            build_action(
+                "certmesh standby promote", advice="start that host, or if it is really down"
+            ),
         )
 
 

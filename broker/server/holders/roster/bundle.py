@@ -1,6 +1,7 @@
 """Serve, verify and install the trust bundle, which the primary signs and all nodes store."""
 
 from broker.common.errors import BundleRejectedError, BusyError, NoMeshError
+from broker.common.sentences import Command
 from broker.server.authority.keys.rollover_phases import TrustAnchors
 from broker.server.authority.revocation import memory as revocation_memory
 from broker.server.authority.signing import bundle, trust
@@ -131,7 +132,8 @@ def _reject_bundle_from_retired_ca(body: wire.TrustBundleContents, anchors: Trus
     if other is not None and not is_newer_certificate(other, anchors.pinned):
         raise BundleRejectedError(
             "the bundle is signed by a CA that this host has already replaced",
-            hint="the primary missed the CA switch; on the primary: certmesh ca rollover status",
+            hint=t"the primary missed the CA switch; "
+            t"{Command('certmesh ca rollover status', on='the primary')}",
         )
 
 
@@ -201,7 +203,8 @@ def _check_offered_bundle_is_newer(
     ):
         raise BundleRejectedError(
             f"{source} offered bundle {new} with different content than the installed one",
-            hint="two primaries may have signed in the same term; on each CA host: certmesh status",
+            hint=t"two primaries may have signed in the same term; "
+            t"{Command('certmesh status', on='each CA host')}",
         )
     return new > old
 

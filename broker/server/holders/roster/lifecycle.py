@@ -21,6 +21,7 @@ from broker.common.clock import boottime_ms
 from broker.common.runtime.files import fsync_directory
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
+from broker.common.sentences import Command
 from broker.server.authority.names import domain_grants, host_domain
 from broker.server.authority.names.name_registry import require_member_names_unused
 from broker.server.authority.revocation.record import record_revocation
@@ -222,7 +223,7 @@ def leave_mesh(roster: RosterState, batch: Batch, caller: Caller, request: wire.
     try:
         name_conflicts.reject_replacing_key_holder(member)
     except errors.AlreadyEnrolledError as error:
-        raise errors.ConflictError(error.detail, hint=error.hint) from None
+        raise errors.ConflictError(error.detail, hint=error.marked_hint) from None
     fact = MemberRevoked(member.member_id, member.host, "left at its own request", "left")
     record_revocation(roster.ledger, batch, fact, member.host)
     return Ack()
@@ -244,13 +245,13 @@ def unblock_revoked_host_name(
         raise errors.ConflictError(f"{host} is an active host and does not need to be reinstated")
     if roster.ledger.find_latest_member_by_host(host) is None:
         raise errors.ConflictError(
-            f"no host has ever been named {host!r}", hint="certmesh host list"
+            f"no host has ever been named {host!r}", hint=Command("certmesh host list")
         )
     revocation = roster.ledger.find_revocation_blocking_host_name(host)
     if revocation is None:
         raise errors.ConflictError(
             f"the name {host} is already free",
-            hint=f"certmesh invite create {host}",
+            hint=Command(f"certmesh invite create {host}"),
             already=True,
         )
     batch.append(RevokedHostNameUnblocked(host, revocation.member_id), request.operator)
@@ -333,7 +334,7 @@ def request_member_renewal(
     if found is None or found[1].not_after <= caller.now:
         raise errors.ConflictError(
             f"{member.host} has no valid certificate, so the CA cannot start a renewal",
-            hint=f"on {member.host}: certmesh doctor",
+            hint=Command("certmesh doctor", on=member.host),
         )
     if found[1].renew_at <= caller.now:
         raise errors.ConflictError(f"the renewal of {member.host} is already due", already=True)
@@ -355,7 +356,9 @@ def start_renewal(roster: RosterState, batch: Batch, member: MemberRow) -> None:
 def require_active_member(roster: RosterState, host: str) -> MemberRow:
     member = roster.ledger.member_by_host(host)
     if member is None:
-        raise errors.NotFoundError(f"no active host named {host!r}", hint="certmesh host list")
+        raise errors.NotFoundError(
+            f"no active host named {host!r}", hint=Command("certmesh host list")
+        )
     return member
 
 
@@ -373,7 +376,7 @@ def _apply_san_changes(member: MemberRow, request: wire.ChangeMemberSANs) -> tup
         raise errors.ConflictError(
             f"cannot remove {member.endpoint.server_name}: other hosts use it to reach "
             f"{member.host}",
-            hint=f"certmesh host rename {member.host} NEW",
+            hint=Command(f"certmesh host rename {member.host} NEW"),
         )
     remaining = [name for name in member.sans if name not in remove]
     names = tuple(dict.fromkeys((*remaining, *add)))
@@ -394,7 +397,7 @@ def _reject_key_holder_rename(member: MemberRow) -> None:
     except errors.AlreadyEnrolledError as error:
         raise errors.ConflictError(
             f"{error.detail}; key holders cannot be renamed",
-            hint=f"{error.hint}; then rename it as a plain member",
+            hint=t"{error.marked_hint}; then rename it as a plain member",
             reason=Reason.MEMBER_IS_KEY_HOLDER,
         ) from None
 
@@ -406,7 +409,8 @@ def _check_host_name_free(roster: RosterState, member: MemberRow, new: str) -> N
         raise errors.ConflictError(f"{new} is an active host", hint="choose another name")
     if roster.ledger.find_revocation_blocking_host_name(new) is not None:
         raise errors.ConflictError(
-            f"the name {new} was revoked", hint=f"to free it: certmesh host reinstate {new}"
+            f"the name {new} was revoked",
+            hint=t"to free it: {Command(f'certmesh host reinstate {new}')}",
         )
 
 

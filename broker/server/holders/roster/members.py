@@ -7,6 +7,7 @@ import msgspec
 from msgspec.structs import replace
 
 from broker.common.errors import ConflictError, NotFoundError
+from broker.common.sentences import Command, Sentence
 from broker.common.text import TEXT_LENGTH_MAX
 from broker.common.units import UnixSeconds
 from broker.server.authority.names import domain_grants, guest_text
@@ -164,7 +165,8 @@ def _parse_expiry_cursor(after: str) -> tuple[int, str]:
         return 0, ""
     if not colon or not until.isdecimal() or len(until) > CURSOR_DIGITS_MAX:
         raise ConflictError(
-            f"{after[:80]!r} is not a valid cursor for this sort order", hint="certmesh host list"
+            f"{after[:80]!r} is not a valid cursor for this sort order",
+            hint=Command("certmesh host list"),
         )
     return int(until), member_id
 
@@ -226,7 +228,7 @@ def get_revocation_status(
     member = _get_member_by_host_or_raise(roster, request.host)
     if member.state != "revoked":
         raise ConflictError(
-            f"{member.host} is not revoked", hint=f"certmesh host revoke {member.host}"
+            f"{member.host} is not revoked", hint=Command(f"certmesh host revoke {member.host}")
         )
     return _build_revocation_report(roster, caller, member)
 
@@ -264,20 +266,21 @@ def _get_member_to_revoke(roster: RosterState, request: wire.RevokeMember) -> Me
         if (former := _find_replaced_key_holder(roster, request.host)) is None:
             raise NotFoundError(
                 f"no revoked host named {request.host!r} had the key of a CA that is still trusted",
-                hint="check the name: certmesh host list",
+                hint=t"check the name: {Command('certmesh host list')}",
             )
         return former
     member = _get_member_by_host_or_raise(roster, request.host)
     if member.member_id == (roster.node.membership.member_id if roster.node.membership else ""):
-        hint = (
-            f"hand over first: certmesh standby step-down, on {member.host}; or destroy the "
-            f"CA: certmesh ca destroy, on {member.host}"
+        hint = Sentence(
+            t"hand over first: "
+            t"{Command('certmesh standby step-down', on=member.host, host_last=True)}; or destroy "
+            t"the CA: {Command('certmesh ca destroy', on=member.host, host_last=True)}"
         )
         is_stolen = request.stolen or is_theft(request.reason)
         if is_stolen and _find_replaced_key_holder(roster, member.host):
-            hint = (
-                "if the machine that it replaced was stolen: "
-                f"certmesh host revoke {member.host} --stolen --replaced"
+            hint = Sentence(
+                t"if the machine that it replaced was stolen: "
+                t"{Command(f'certmesh host revoke {member.host} --stolen --replaced')}"
             )
         raise ConflictError("the primary cannot revoke itself", hint=hint)
     return member
@@ -356,10 +359,12 @@ def _list_ssh_host_keys(
 def _get_member_by_host_or_raise(roster: RosterState, host: str) -> MemberRow:
     member = roster.ledger.member_by_host(host) or roster.ledger.find_latest_member_by_host(host)
     if member is None:
-        hint = lost_entries.extend_hint(roster.node, "certmesh host list", host)
+        hint = lost_entries.extend_hint(roster.node, Command("certmesh host list"), host)
         if (guest := roster.ledger.find_active_guest_by_label(host)) is not None:
             show = guest_text.format_command(roster.ledger, guest, "show")
             revoke = guest_text.format_command(roster.ledger, guest, "revoke")
-            hint = f"that is the {guest_text.describe(roster.ledger, guest)}: {show}, or {revoke}"
+            hint = Sentence(
+                t"that is the {guest_text.describe(roster.ledger, guest)}: {show}, or {revoke}"
+            )
         raise NotFoundError(f"no host named {host!r}", hint=hint)
     return member

@@ -7,6 +7,7 @@ anyone with a shell can open another session, so every node also tells the prima
 from collections.abc import Iterator
 
 from broker.common.errors import BadCredentialError
+from broker.common.sentences import Command
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
@@ -31,7 +32,8 @@ def check_session(
     if _was_revoked(roster, request.session):
         person = get_person(request.session.opened_by)
         raise BadCredentialError(
-            f"this session ended when access was revoked for {person}", hint="certmesh open"
+            f"this session ended when access was revoked for {person}",
+            hint=Command("certmesh open"),
         )
     return Ack()
 

@@ -4,6 +4,7 @@ from msgspec.structs import replace
 
 from broker.common.certfiles.ssh_proof import format_subject
 from broker.common.errors import ConflictError
+from broker.common.sentences import Command
 from broker.server.authority.changes.ssh_rollover import list_holders_relying_on_ca
 from broker.server.authority.revocation import ssh_trust
 from broker.server.authority.revocation.record import record_revocation
@@ -95,7 +96,8 @@ def prepare_ssh_ca_for_signing(
     if ssh_trust.is_ssh_ca_key_revoked(roster.ledger, pin, usage):
         raise ConflictError(
             f"the SSH {usage} CA key is revoked, so its certificates would be refused",
-            hint="replace the CA: certmesh ca rollover start, then certmesh ca rollover finish",
+            hint=t"replace the CA: {Command('certmesh ca rollover start')}, then "
+            t"{Command('certmesh ca rollover finish')}",
         )
     return issuer, pin
 

@@ -5,10 +5,12 @@ Status warnings, alerts and metrics all come from here. Nothing is scanned unles
 
 from collections.abc import Iterator
 
+from broker.common.sentences import Command
 from broker.server.authority.revocation.ssh_trust import is_ssh_ca_key_revoked
 from broker.server.engine.node.state import NodeState
 from broker.server.ledger.queries.inventory import CertificateFilter, InventoryRow
 from broker.wire.certificates.inventory import HolderKind
+from broker.wire.command_spans import pack
 from broker.wire.monitoring.problems import HealthProblem, Problem, ProblemCode
 
 LISTED_MAX = 64
@@ -26,8 +28,12 @@ def iter_ssh_ca_warnings(node: NodeState) -> Iterator[Problem]:
     if mesh and is_ssh_in_use(node) and is_ssh_ca_key_revoked(node.ledger, mesh.pin, "user"):
         yield HealthProblem(
             ProblemCode.SSH_CA_REVOKED,
-            "the SSH user CA is revoked, so no certificate can log in until the CA is replaced",
-            remedy="certmesh ca rollover start, then certmesh ca rollover finish",
+            **pack(
+                text="the SSH user CA is revoked, so no certificate can log in until the CA is "
+                "replaced",
+                remedy=t"{Command('certmesh ca rollover start')}, then "
+                t"{Command('certmesh ca rollover finish')}",
+            ),
         )
 
 

@@ -5,6 +5,7 @@ from contextlib import suppress
 from broker.common.certfiles.ssh import SSHPublicKey, parse_public_key
 from broker.common.certfiles.ssh_proof import format_subject, verify_proof
 from broker.common.errors import ConflictError
+from broker.common.sentences import Command, on_host
 from broker.common.units import BACKDATE_S, UnixSeconds, compute_due_time
 from broker.server.authority.names import issuance_quota
 from broker.server.authority.signing.issue import get_dns_name_shared_by_ca_nodes
@@ -31,9 +32,10 @@ UNEXPIRED_MAX = 32
 """A member's share of the KRLs. Within the rate limit, it could still add thousands of serials."""
 PROVEN_KEYS_MAX = 32
 """Limit on the keys that are revoked along with a member, for the same reason."""
-NEW_KEYS_HINT = (
-    "on {host}: create new host keys: sudo rm /etc/ssh/ssh_host_*_key*; sudo ssh-keygen -A; "
-    "certmesh ssh enable"
+NEW_KEYS_HINT = on_host(
+    "{host}",
+    t"create new host keys: {Command('sudo rm /etc/ssh/ssh_host_*_key*')}; "
+    t"{Command('sudo ssh-keygen -A')}; {Command('certmesh ssh enable')}",
 )
 
 
@@ -106,7 +108,8 @@ def _choose_principals(roster: RosterState, mesh: MeshRow, member: MemberRow) ->
     )
     if not names:
         raise ConflictError(
-            f"the policy allows none of the names of {member.host}", hint="certmesh ca policy show"
+            f"the policy allows none of the names of {member.host}",
+            hint=Command("certmesh ca policy show"),
         )
     return names
 

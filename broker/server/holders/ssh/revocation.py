@@ -2,7 +2,9 @@
 
 import re
 
+from broker.common import sentences
 from broker.common.errors import ConflictError, MalformedMessageError, NotFoundError
+from broker.common.sentences import Command
 from broker.server.authority.changes import ssh_rollover
 from broker.server.authority.revocation.limits import RevocationListFullError, require_room
 from broker.server.authority.revocation.record import record_revocation
@@ -22,6 +24,7 @@ from broker.server.holders.roster.state import RosterState
 from broker.server.holders.ssh import authority, enforcement
 from broker.server.ledger.ledger import Ledger
 from broker.server.rules.pki.ssh_identities import choose_last_revoked_serial
+from broker.wire.command_spans import pack
 from broker.wire.events import WorkAvailable
 from broker.wire.ids import Service
 from broker.wire.journal.records.ssh import SSHLabelRevoked, SSHRevoked
@@ -68,7 +71,11 @@ def revoke_ssh_user(
         *hosts,
         covers_keys=_covers_keys(ledger, usage, keys, possible),
         covers_label=_covers_label(ledger, request.label, wanted, possible),
-        obstacle="; ".join(f"{error.detail}; {error.hint}" for error in obstacles)[:1024],
+        **pack(
+            obstacle=sentences.join(
+                "; ", (t"{error.detail}; {error.marked_hint}" for error in obstacles)
+            ).cut(1024)
+        ),
         restored_at=gaps.find_open(roster.ledger).restored_at if request.label else None,
         cloned=tuple(clone_detection.find_cloned_key_holders(roster.failover, caller.now_ms)),
     )
@@ -171,18 +178,19 @@ def _find_keys_to_revoke(roster: RosterState, request: wire.RevokeSSHUser) -> tu
         return tuple(dict.fromkeys(row.key_hash for row in rows))
     missing = f"no SSH user key has the label {label[:80]!r}"
     if not re.fullmatch(wire.NAME_PATTERN, label):
-        raise NotFoundError(missing, hint="see certmesh ssh list")
+        raise NotFoundError(missing, hint=t"see {Command('certmesh ssh list')}")
     if request.force or ledger.get_last_ssh_label_revocation(label) is not None:
         return ()
     if ledger.member_by_host(label) is not None:
         raise NotFoundError(
-            missing, hint=f"to revoke the host and its keys: certmesh host revoke {label}"
+            missing,
+            hint=t"to revoke the host and its keys: {Command(f'certmesh host revoke {label}')}",
         )
     if gaps.find_open(ledger).restored_at is None:
         raise NotFoundError(
             missing,
-            hint=f"see certmesh ssh list; if a lost primary signed it: certmesh ssh revoke "
-            f"{label} --force",
+            hint=t"see {Command('certmesh ssh list')}; if a lost primary signed it: "
+            t"{Command(f'certmesh ssh revoke {label} --force')}",
         )
     return ()
 
@@ -191,7 +199,7 @@ def _reject_ca_key(ledger: Ledger, key_hash: str) -> None:
     for ca in ledger.list_ssh_authorities().values():
         if key_hash in {hash_ca_key(ca.host_ca), hash_ca_key(ca.user_ca)}:
             raise ConflictError(
-                "this is a key of the mesh's SSH CA", hint="certmesh ssh revoke-ca --help"
+                "this is a key of the mesh's SSH CA", hint=Command("certmesh ssh revoke-ca --help")
             )
 
 
@@ -256,8 +264,8 @@ def revoke_ssh_ca(
         roster.authority.get_unlocked_issuer_or_raise()
         raise ConflictError(
             "no SSH CA has been replaced",
-            hint="first run certmesh ca rollover start and finish; to stop all certificate logins "
-            "until then: certmesh ssh revoke-ca --current",
+            hint=t"first run {Command('certmesh ca rollover start')} and finish; to stop all "
+            t"certificate logins until then: {Command('certmesh ssh revoke-ca --current')}",
         )
     new = [
         (usage, pin, key)

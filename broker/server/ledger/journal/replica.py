@@ -18,6 +18,7 @@ from broker.common.errors import (
     MalformedMessageError,
     UnknownKindError,
 )
+from broker.common.sentences import Command
 from broker.common.units import UnixSeconds
 from broker.server.ledger.backend import Connection
 from broker.server.ledger.journal import chain as journal
@@ -275,8 +276,8 @@ class JournalReplicationStore(LocalState, JournalQueries):
             raise LedgerDamagedError(
                 f"{self._backend.display_location}: {conflict_message}: {error}; nothing was "
                 "changed",
-                hint="compare the journals: certmesh audit verify; then on the primary: "
-                "certmesh audit verify",
+                hint=t"compare the journals: {Command('certmesh audit verify')}; then "
+                t"{Command('certmesh audit verify', on='the primary')}",
             ) from error
         except BaseException:
             self._fail_transaction()

@@ -12,6 +12,7 @@ import psycopg
 
 from broker.common.clock import boottime_ms
 from broker.common.errors import ConflictError, MeshError, StorageError
+from broker.common.sentences import Command, Wording
 from broker.server.ledger.backend import ServeReads, build_write_error
 from broker.server.ledger.postgres import dsn
 from broker.server.ledger.postgres.leadership import LeaderLease
@@ -35,7 +36,7 @@ class PostgresBackend:
         self._target = target
         self._lease = LeaderLease(target.node, target.host, target.lease_ms, SCHEMA_VERSION)
         self._reconnect_at_ms = 0
-        self._reconnect_failure = "", ""
+        self._reconnect_failure: tuple[str, Wording] = "", ""
         self._lease_checked = False
         self.connection = self._connect()
         self.display_location = self.connection.server_display_name
@@ -208,7 +209,7 @@ class PostgresBackend:
         try:
             self.connection = self._connect()
         except MeshError as error:
-            self._reconnect_failure = error.detail, error.hint
+            self._reconnect_failure = error.detail, error.marked_hint
             failed_ms = boottime_ms()
             self._reconnect_at_ms = failed_ms + max(
                 RECONNECT_DELAY_MS, RECONNECT_BACKOFF_FACTOR * (failed_ms - started_ms)
@@ -219,7 +220,7 @@ class PostgresBackend:
         return StorageError(
             f"{self._target.host} is not the primary in term {term}: another node holds the "
             "leader lease",
-            hint="to find the primary: certmesh standby list",
+            hint=t"to find the primary: {Command('certmesh standby list')}",
             retry_after_ms=1000,
             reason=Reason.LEDGER_LEASE_LOST,
         )

@@ -5,6 +5,7 @@ import re
 import msgspec
 
 from broker.common.errors import MeshError, StorageError
+from broker.common.sentences import Command
 
 _SETUP_HINT = "see docs/recipes/postgresql-ledger.md"
 _ERROR_HINTS = (
@@ -20,8 +21,9 @@ _ERROR_HINTS = (
      "libpq 15 lacks sslrootcert=system: use sslrootcert=/etc/ssl/certs/ca-certificates.crt"),
     (r"root certificate", "set sslrootcert in broker.database to the server's CA file"),
     (r"does not exist", f"create the database and its user first; {_SETUP_HINT}"),
-    (r"certificate|SSL", ("check sslmode and sslrootcert in the database URL; if the server's "
-     "certificate is from this mesh, run: certmesh trust install")),
+    (r"certificate|SSL",
+     "check sslmode and sslrootcert in the database URL; if the server's certificate is from "
+     "this mesh, run: " + Command("certmesh trust install")),
 )  # fmt: skip
 """Error message patterns (assuming `lc_messages=C`) and their hints."""
 START_HINT = "start the database or correct broker.database; the node retries automatically"

@@ -5,6 +5,7 @@ start at the same time.
 """
 
 from broker.common.errors import ConflictError, LedgerDamagedError
+from broker.common.sentences import Command
 from broker.server.ledger.local.incarnation import (
     FIRST_TERM,
     init_journal_head,
@@ -86,7 +87,8 @@ def _create_or_migrate_shared_schema(session: PostgresSession, node_id: str) -> 
             raise ConflictError(
                 f"the primary {host} runs an older release, which would stop working after a "
                 "schema upgrade",
-                hint=f"upgrade {host} first, or make it step down: certmesh standby step-down",
+                hint=t"upgrade {host} first, or make it step down: "
+                t"{Command('certmesh standby step-down')}",
             )
         _migrate(session, release, shared=True)
         session.execute("UPDATE lease SET release = ?", (SCHEMA_VERSION,))

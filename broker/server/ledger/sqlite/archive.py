@@ -20,6 +20,7 @@ import msgspec
 from broker.common import path_checks
 from broker.common.errors import LedgerDamagedError, StorageError
 from broker.common.runtime.files import create_empty_file, fsync_directory
+from broker.common.sentences import Command, Sentence
 from broker.server.ledger.journal import pages as journal_pages
 from broker.server.ledger.rows import JournalRow
 from broker.server.ledger.sqlite.copy import require_space_for_copy
@@ -41,8 +42,9 @@ _SEGMENTS = """CREATE TABLE IF NOT EXISTS segments (
     ) STRICT"""
 _NEXT = """SELECT last, after, previous_hash, hash, body FROM segments
     WHERE last > ? ORDER BY last LIMIT 1"""
-_HINT = (
-    "restore the archive from a backup or another key holder; for details: certmesh audit verify"
+_HINT = Sentence(
+    t"restore the archive from a backup or another key holder; for details: "
+    t"{Command('certmesh audit verify')}"
 )
 
 _encode = msgspec.msgpack.Encoder().encode

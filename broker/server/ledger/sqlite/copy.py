@@ -10,6 +10,7 @@ from urllib.parse import quote
 from broker.common import path_checks
 from broker.common.errors import LedgerDamagedError, NoMeshError, StorageError
 from broker.common.runtime.files import create_empty_file
+from broker.common.sentences import Command
 
 SPARE_BYTES = 16 * 1024 * 1024
 """Space that must remain free after the copy, for journal growth and other writers."""
@@ -31,7 +32,7 @@ def copy_ledger(live: Path, copy: Path) -> int:
         LedgerDamagedError: The file is not a readable database.
     """
     if not path_checks.exists(live):
-        raise NoMeshError(f"{live} is missing", hint="certmesh status")
+        raise NoMeshError(f"{live} is missing", hint=Command("certmesh status"))
     size = sum(
         path.stat().st_size
         for path in (live, append_suffix(live, "-wal"))

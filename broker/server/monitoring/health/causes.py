@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
+from broker.common.sentences import Command, Sentence
 from broker.common.text import abbreviate_list
 from broker.common.units import UnixSeconds
 from broker.server.cluster.replication.standbys import describe_standbys
@@ -17,11 +18,12 @@ from broker.server.monitoring.health import hosts, unreachable_primary
 from broker.server.monitoring.health.finding import Finding, Notice, attach, delegate, list_notices
 from broker.server.monitoring.health.state import HealthState
 from broker.wire.cluster.failover import get_state_code
+from broker.wire.command_spans import pack
 from broker.wire.ids import Service
-from broker.wire.monitoring.problems import Action, Problem
+from broker.wire.monitoring.problems import Problem, build_action
 from broker.wire.monitoring.problems import ProblemCode as Code
 
-PROMOTE = "certmesh standby promote"
+PROMOTE = Command("certmesh standby promote")
 _OF_STANDBY = frozenset({Code.MEMBER_OFFLINE, Code.STANDBY_INCOMPLETE, Code.STANDBY_NOT_READY})
 _ABSENCES = (
     Code.MEMBER_EXPIRED,
@@ -170,13 +172,11 @@ def _describe_standby(
     hint = hosts.format_offline_hint(host)
     return Finding(
         Code.STANDBY_NOT_READY,
-        f"standby {absence}; {hint}",
-        host,
-        remedy=hint,
-        summary=f"standby {absence}",
+        subject=host,
         action=hosts.advise_offline(host),
         notices=list_notices(parts),
         effects=tuple(_iter_effects(health, parts, now)),
+        **pack(text=t"standby {absence}; {hint}", remedy=hint, summary=f"standby {absence}"),
     )
 
 
@@ -194,20 +194,20 @@ def _describe_restriction(
         effect += ", and OCSP answers tryLater for valid certificates"
     role = "a caretaker" if state == "caretaker" else state
     summary = f"{absences}. {health.node.host} is {role}, so it {effect}"
-    action = Action(PROMOTE, advice=f"start {abbreviate_list(offline)}, or if it is really down")
-    text = f"{summary}; {action.text}"
+    action = build_action(
+        PROMOTE, advice=f"start {abbreviate_list(offline)}, or if it is really down"
+    )
+    text = Sentence(t"{summary}; {action.marked_text}")
     return Finding(
         Code.PRIMARY_RESTRICTED,
-        text,
         severity="error" if stops_ocsp else "warning",
-        remedy=PROMOTE,
-        summary=summary,
         action=action,
         notices=tuple(
-            notice._replace(detail=text) if _is_about_redundancy(notice) else notice
+            notice._replace(detail=text.text) if _is_about_redundancy(notice) else notice
             for notice in list_notices(parts)
         ),
         effects=tuple(_iter_effects(health, parts, now)),
+        **pack(text=text, remedy=PROMOTE, summary=summary),
     )
 
 

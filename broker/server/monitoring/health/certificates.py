@@ -9,6 +9,7 @@ from broker.common.display import thresholds
 from broker.common.display.formatting import format_rfc3339
 from broker.common.display.health import describe_deployment
 from broker.common.errors import NotAMemberError, RevokedError
+from broker.common.sentences import Command, Sentence
 from broker.common.units import BACKDATE_S, DAY_S, UnixSeconds
 from broker.server.authority.signing import expiry_dates
 from broker.server.engine.peers import absence
@@ -26,11 +27,13 @@ from broker.server.monitoring.health.finding import (
 )
 from broker.server.monitoring.health.state import HealthState
 from broker.server.rules.policy import expired_grace
+from broker.wire.command_spans import pack
 from broker.wire.ids import Service
 from broker.wire.monitoring.notifications import NoticeEvent
-from broker.wire.monitoring.problems import Action, Problem, build_problem
+from broker.wire.monitoring.problems import Action, Problem, build_action, build_problem
 from broker.wire.monitoring.problems import ProblemCode as Code
 from broker.wire.node import MemberListEntry
+from broker.wire.released_wording import read_commands
 
 HOSTS_MAX = 64
 EXPIRY_STEPS_S = (30 * DAY_S, 14 * DAY_S, 7 * DAY_S, DAY_S)
@@ -138,23 +141,25 @@ def _describe_expired(health: HealthState, member: MemberListEntry, now: UnixSec
     entry = deployments.describe_host(member, now)
     action = Action(f"certmesh host show {host}")
     overdue_s = now - (member.serving_until or now)
-    rejoin = f"certmesh invite create {host} --rejoin"
+    rejoin = Command(f"certmesh invite create {host} --rejoin")
     if mesh is not None and host != health.node.host:
         if not _has_trusted_key(health, member.member_id):
-            action = Action(rejoin)
+            action = build_action(rejoin)
         elif not expired_grace.covers(mesh.policy, overdue_s):
-            action = Action(expired_grace.suggest_command(mesh.policy, overdue_s) or rejoin)
+            action = build_action(expired_grace.suggest_command(mesh.policy, overdue_s) or rejoin)
         elif member.offline and member.served not in _DEPLOYMENT_EVENTS:
             advice = f"start {host}, which then renews by itself; if it is running"
-            action = replace(action, advice=advice)
+            action = replace(action, **pack(advice=advice))
     return Finding(
         Code.MEMBER_EXPIRED,
-        f"{entry.problem}: {action.text}",
-        host,
-        remedy=action.text,
-        summary=entry.problem,
+        subject=host,
         action=action,
         notices=_alert_expiry(member, now),
+        **pack(
+            text=t"{entry.marked_problem}: {action.marked_text}",
+            remedy=action.marked_text,
+            summary=entry.marked_problem,
+        ),
     )
 
 
@@ -164,12 +169,10 @@ def _describe_refusal(member: MemberListEntry, reason: str, action: Action) -> F
     notice = Notice("member.expired", member.member_id, host, reason, 0, str(member.not_after))
     return Finding(
         Code.MEMBER_EXPIRED,
-        f"{summary}; {action.text}",
-        host,
-        remedy=action.text,
-        summary=summary,
+        subject=host,
         action=action,
         notices=(notice,),
+        **pack(text=t"{summary}; {action.marked_text}", remedy=action.marked_text, summary=summary),
     )
 
 
@@ -194,13 +197,17 @@ def _iter_reported(
             Code.MEMBER_RENEWAL_FAILING,
             f"renewing {host} failed",
             subject=host,
-            detail=member.last_error,
+            detail=read_commands(member.last_error),
         )
         yield attach(problem, failed, awaits=host)
     elif crl := _describe_crl(health, member, now):
         failed = _alert_failure(health, member, f"its {crl}")
         yield Finding(
-            Code.MEMBER_RENEWAL_FAILING, f"{host}'s {crl}", host, notices=failed, awaits=host
+            Code.MEMBER_RENEWAL_FAILING,
+            subject=host,
+            notices=failed,
+            awaits=host,
+            **pack(text=f"{host}'s {crl}"),
         )
     is_overdue = thresholds.is_renewal_overdue(member.renew_at, member.not_after, now)
     if is_overdue or (expiry and not entry.problem):
@@ -213,7 +220,7 @@ def _describe_overdue(member: MemberListEntry, notices: tuple[Notice, ...]) -> F
     action = None
     if member.offline:
         summary += " and offline"
-        action = Action(f"certmesh host revoke {host}", advice="start it, or if it is gone")
+        action = build_action(f"certmesh host revoke {host}", advice="start it, or if it is gone")
     problem = build_problem(Code.MEMBER_RENEWAL_OVERDUE, summary, action, host)
     return attach(problem, notices, awaits=host)
 
@@ -281,14 +288,14 @@ def iter_own_files(health: HealthState, now: UnixSeconds) -> Iterator[Problem]:
         yield build_problem(
             Code.CERTIFICATE_UNUSABLE,
             "this host has no certificate that is intact, so peers reject it",
-            Action(advice=recovery_hint),
+            build_action(advice=recovery_hint),
             detail=own.damage,
         )
     elif not own.present:
         yield build_problem(
             Code.CERTIFICATE_MISSING,
             "this host has no certificate yet",
-            Action("certmesh ps", advice="to see what the renewal is waiting for"),
+            build_action("certmesh ps", advice="to see what the renewal is waiting for"),
         )
     elif own.is_expired(now):
         yield build_problem(
@@ -301,14 +308,14 @@ def iter_own_files(health: HealthState, now: UnixSeconds) -> Iterator[Problem]:
         yield build_problem(
             Code.CERTIFICATE_NOT_YET_VALID,
             "this host's certificate is not yet valid by its clock, so connections to peers fail",
-            detail=f"{clock}; if that is correct, {recovery_hint}",
+            detail=Sentence(t"{clock}; if that is correct, {recovery_hint}"),
         )
     elif own.state in {"stale", "failed"}:
         yield build_problem(
             Code.CERTIFICATE_NOT_DEPLOYED,
             "this host serves an old certificate",
             Action("certmesh hook log"),
-            detail=own.detail,
+            detail=read_commands(own.detail),
         )
     elif own.damage:
         yield build_problem(
@@ -335,7 +342,7 @@ def iter_grace_advice(health: HealthState, now: UnixSeconds) -> Iterator[Problem
         yield build_problem(
             Code.MEMBER_GRACE_NEEDED,
             f"{len(expiry_times)} hosts have expired and cannot renew",
-            Action(command, advice="to let them renew automatically"),
+            build_action(command, advice="to let them renew automatically"),
         )
 
 

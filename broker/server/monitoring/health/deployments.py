@@ -14,8 +14,10 @@ from itertools import chain, islice
 import msgspec
 from msgspec.structs import replace
 
+from broker.common import sentences
 from broker.common.duration import format_age, format_duration_floor
 from broker.common.errors import NotFoundError
+from broker.common.sentences import Command, Sentence, Wording, on_host
 from broker.common.text import TEXT_LENGTH_MAX, truncate
 from broker.common.units import UnixSeconds
 from broker.server.authority.changes.ssh_rollover import get_member_ssh_status_report
@@ -32,12 +34,14 @@ from broker.server.holders.roster.state import RosterState
 from broker.server.monitoring.health import hosts, removal
 from broker.wire import released_wording
 from broker.wire.certificates import deployments
+from broker.wire.command_spans import pack
 from broker.wire.hosts.approval import SERVICE_METHOD
 from broker.wire.ids import Service
 from broker.wire.journal.fact_levels import ROOT_KEY_LEVEL
-from broker.wire.monitoring.problems import Action
+from broker.wire.monitoring.problems import Action, build_action
 from broker.wire.node import MemberListEntry
 from broker.wire.people.ssh_trust import SSHHostReport
+from broker.wire.released_wording import read_commands
 
 HOSTS_MAX = 64
 """Limit on the hosts of one page."""
@@ -62,7 +66,7 @@ def list_deployments(
     members = _list_members(roster, request, limit + 1, now)
     if request.host and not members:
         raise NotFoundError(
-            f"there is no active host {request.host[:80]!r}", hint="certmesh status"
+            f"there is no active host {request.host[:80]!r}", hint=Command("certmesh status")
         )
     entries: list[deployments.Deployment] = []
     size_bytes = 0
@@ -151,7 +155,7 @@ def _expire(entry: deployments.Deployment, owed: deployments.Duties) -> deployme
     name = "its own certificate" if entry.kind == "host" else entry.name
     cause = "is offline" if entry.offline else "has stopped checking"
     problem = f"{entry.host} {cause} and may no longer serve {name}"
-    return replace(unknown, problem=problem, hint=hosts.format_offline_hint(entry.host))
+    return replace(unknown, problem=problem, **pack(hint=hosts.format_offline_hint(entry.host)))
 
 
 def list_of_member(
@@ -223,7 +227,13 @@ def _drop_decided_request(
     if request is None or request.state in {"pending", "expired"}:
         return entry
     return replace(
-        entry, state="unknown", step="", detail="", problem="", hint="", command="", advice=""
+        entry,
+        state="unknown",
+        step="",
+        detail="",
+        problem="",
+        command="",
+        **pack(hint="", advice=""),
     )
 
 
@@ -233,7 +243,8 @@ def _explain_pending_request(
     """Tell the requesting host how its request is approved. Key holders list the request itself."""
     if entry.state != "waiting" or not report.approval_hint:
         return entry
-    return replace(entry, problem=report.fault, hint=report.approval_hint, command="", advice="")
+    hint = released_wording.read_commands(report.approval_hint)
+    return replace(entry, problem=report.fault, command="", **pack(hint=hint, advice=""))
 
 
 def _has_cert_edit(node: NodeState, member_id: str) -> bool:
@@ -256,7 +267,7 @@ def _apply_objections(
     if entry.state == "expired":
         is_excused = is_granted and not entry.step and absence.can_renew_later(node, member_id, now)
         return (
-            replace(entry, state="unknown", problem="", hint="", summary="", command="")
+            replace(entry, state="unknown", problem="", summary="", command="", **pack(hint=""))
             if is_excused
             else entry
         )
@@ -264,43 +275,46 @@ def _apply_objections(
         return entry
     is_own = node.membership is not None and member_id == node.membership.member_id
     if entry.serial in objections.revoked or (is_own and entry.serial and node.is_revoked):
-        command = f"certmesh cert renew {label}" if is_granted else _suggest_ending(node, entry)
+        command = (
+            Command(f"certmesh cert renew {label}") if is_granted else _suggest_ending(node, entry)
+        )
         return replace(
             entry,
             state="revoked",
             detail=truncate("; ".join(filter(None, (REVOKED, entry.detail))), TEXT_LENGTH_MAX),
             problem=f"{subject} uses a revoked certificate"
             + (f": {truncate(entry.detail, REASON_LENGTH_MAX)}" if entry.detail else ""),
-            hint=Action(command, host).text,
-            command=command,
-            advice="",
+            command=str(command),
             summary=f"{subject} uses a revoked certificate" if entry.detail else "",
+            **pack(hint=build_action(command, host).marked_text, advice=""),
         )
     if is_granted or (entry.state in {"failed", "stale"} and entry.step != "issue"):
         return entry  # a failure that affects clients already comes first
-    grant = f"certmesh cert grant {label}@{host} --name NAME"
-    if (report := node.deployments.find_report(member_id, entry.name)) and report.is_client:
-        grant += " --use client"
-    hint = f"{grant}; to see what NAME should be, on {host}: certmesh cert list"
+    report = node.deployments.find_report(member_id, entry.name)
+    use = " --use client" if report and report.is_client else ""
+    grant = Command(f"certmesh cert grant {label}@{host} --name NAME{use}")
+    hint = Sentence(
+        t"{grant}; to see what NAME should be, {Command('certmesh cert list', on=host)}"
+    )
     problem = f"{subject} cannot be renewed, because {NOT_GRANTED}"
-    detail = f"{NOT_GRANTED}; run {hint}"
+    detail = f"{NOT_GRANTED}; run {hint.text}"
     return replace(
         entry,
         state="failed",
         step="issue",
         detail=detail,
         problem=problem,
-        hint=hint,
         summary="",
         command="",
+        **pack(hint=hint),
     )
 
 
-def _suggest_ending(node: NodeState, entry: deployments.Deployment) -> str:
+def _suggest_ending(node: NodeState, entry: deployments.Deployment) -> Wording:
     """Return the command for a service whose grant was revoked, which a restore does unasked."""
     if restored_services.is_awaited(node.ledger, entry.name, entry.host):
-        return "certmesh review list"
-    return f"certmesh cert remove {shlex.quote(entry.name)}"
+        return Command("certmesh review list")
+    return Command(f"certmesh cert remove {shlex.quote(entry.name)}")
 
 
 def _iter_failing_services(node: NodeState, now: UnixSeconds) -> Iterator[deployments.Deployment]:
@@ -341,7 +355,7 @@ def describe_host(member: MemberListEntry, now: UnixSeconds) -> deployments.Depl
     """Describe the deployment of a member's own certificate."""
     host = member.host
     problem = ""
-    hint = f"certmesh host show {member.host}"
+    hint: Wording = Command(f"certmesh host show {member.host}")
     state: deployments.DeploymentState = (
         member.served if member.delivery == "away" else member.delivery
     )
@@ -350,9 +364,9 @@ def describe_host(member: MemberListEntry, now: UnixSeconds) -> deployments.Depl
         problem = f"{host}'s certificate has expired"
     elif member.served in {"stale", "failed"}:
         summary = _summarize_host_failure(member)
-        command = "certmesh hook log"
+        command = Command("certmesh hook log").text
         problem = f"{summary} ({_describe_host_failure(member, now)})"
-        hint = Action(command, host).text
+        hint = Action(command, host).marked_text
     elif state == "stale":
         problem = f"{host} still serves its previous certificate"
     step: deployments.DeploymentStep = "probe" if member.served == "stale" else ""
@@ -367,7 +381,7 @@ def describe_host(member: MemberListEntry, now: UnixSeconds) -> deployments.Depl
         not_after=member.serving_until,
         offline=member.offline,
         problem=problem,
-        hint=hint if problem else "",
+        **pack(hint=hint if problem else ""),
         summary=summary,
         command=command,
     )
@@ -413,7 +427,8 @@ def _describe_service(
         summary = f"service {report.label} on {host} {plain}"
     action = _suggest_service_remedy(host, report, state, is_new=is_new, can_edit=can_edit)
     if report.remedy:
-        action = replace(action, advice=f"{report.remedy}; {action.advice or 'then'}")
+        remedy = released_wording.read_commands(report.remedy)
+        action = replace(action, **pack(advice=t"{remedy}; {action.marked_advice or 'then'}"))
     return deployments.Deployment(
         host=host,
         kind="service",
@@ -428,10 +443,12 @@ def _describe_service(
         problem=truncate(f"service {report.label} on {host} {problem}", TEXT_LENGTH_MAX)
         if problem
         else "",
-        hint=truncate(action.text, TEXT_LENGTH_MAX) if problem else "",
         summary=summary,
         command=action.command if problem else "",
-        advice=action.advice[:TEXT_LENGTH_MAX] if problem and action.command else "",
+        **pack(
+            hint=action.marked_text.truncate(TEXT_LENGTH_MAX) if problem else "",
+            advice=action.marked_advice.cut(TEXT_LENGTH_MAX) if problem and action.command else "",
+        ),
         source=report.source.certificate if report.source else "",
         issuer=report.source.issuer if report.source else "",
     )
@@ -453,29 +470,28 @@ def _suggest_service_remedy(
     can_edit: bool,
 ) -> Action:
     label = shlex.quote(report.label)
-    renewal = f"certmesh cert renew {label}"
-    edit = (
-        f"certmesh cert edit {label}" if can_edit else f"certmesh cert add {label} ALL_ITS_OPTIONS"
-    )
+    renewal = Command(f"certmesh cert renew {label}")
+    arguments = f"cert edit {label}" if can_edit else f"cert add {label} ALL_ITS_OPTIONS"
+    edit = sentences.format_command(arguments).text
     if report.successor:
         return Action(f"{edit} --container {shlex.quote(report.successor)}", host)
     if state == "expired" or report.has_source_fault:
         return _suggest_source_remedy(host, report, renewal)
     if advice := _advise_on_configuration(report, is_new=is_new):
-        return Action(edit, host, advice)
+        return build_action(edit, host, advice)
     if report.fails_crl_test:
-        return Action(advice=_suggest_crl_remedy(host, report, edit))
+        return build_action(advice=_suggest_crl_remedy(host, report, edit))
     if state == "stale":
         files = report.place or "the service's files"
-        return Action(
+        return build_action(
             renewal, host, f"check that each name has a site that reads {files}; to try again"
         )
     if state != "waiting":
-        return Action(renewal, host)
+        return build_action(renewal, host)
     if deployments.is_service_down(report):
         advice = "start it, or look in its log if it is running; if its port has changed"
         option = "--backend HOST:PORT" if report.is_backend_down else "--probe PORT"
-        return Action(f"{edit} {option}", host, advice)
+        return build_action(f"{edit} {option}", host, advice)
     return Action("certmesh cert list", host)
 
 
@@ -491,26 +507,29 @@ def _advise_on_configuration(report: deployments.DeploymentReport, *, is_new: bo
     return ""
 
 
-def _suggest_source_remedy(host: str, report: deployments.DeploymentReport, renewal: str) -> Action:
+def _suggest_source_remedy(
+    host: str, report: deployments.DeploymentReport, renewal: Wording
+) -> Action:
     if report.source is None or report.step not in {"", "issue"}:
-        return Action(renewal, host)
+        return build_action(renewal, host)
     fault = report.source.fault
     if fault is None:  # the host is silent or older, and its detail has any advice
-        return Action(renewal, host, f"to read {report.source.certificate} again")
+        return build_action(renewal, host, f"to read {report.source.certificate} again")
     if fault.command:
-        return Action(fault.command, host, fault.advice)
-    return Action(renewal, host, f"{fault.advice}; to deploy it at once")
+        return build_action(fault.command, host, read_commands(fault.advice))
+    return build_action(renewal, host, t"{read_commands(fault.advice)}; to deploy it at once")
 
 
-def _suggest_crl_remedy(host: str, report: deployments.DeploymentReport, edit: str) -> str:
+def _suggest_crl_remedy(host: str, report: deployments.DeploymentReport, edit: str) -> Sentence:
     if not report.probes:
-        return f"on {host}: {edit} --probe PORT, or {edit} --reset-crl-test PORT"
-    return (
-        f"look in the server's log on {host}, make it verify clients with ca.pem and "
-        f"{report.place}/crl.pem, and reload it; if revocations do not reload it, run "
-        f"{edit} --crl-reload; if you turned the check off on purpose, run "
-        f"{edit} --reset-crl-test NAME:PORT; if it uses OCSP, check that its responder "
-        "can reach the primary"
+        probe = Command(f"{edit} --probe PORT")
+        return on_host(host, t"{probe}, or {Command(f'{edit} --reset-crl-test PORT')}")
+    return Sentence(
+        t"look in the server's log on {host}, make it verify clients with ca.pem and "
+        t"{report.place}/crl.pem, and reload it; if revocations do not reload it, run "
+        t"{Command(f'{edit} --crl-reload')}; if you turned the check off on purpose, run "
+        t"{Command(f'{edit} --reset-crl-test NAME:PORT')}; if it uses OCSP, check that its "
+        t"responder can reach the primary"
     )
 
 
@@ -577,7 +596,7 @@ def _describe_ssh(
         serial=report.serial,
         not_after=not_after,
         problem=truncate(f"SSH on {host}: {fault}", TEXT_LENGTH_MAX) if detail else "",
-        hint=truncate(action.text, TEXT_LENGTH_MAX) if detail else "",
+        **pack(hint=action.marked_text.truncate(TEXT_LENGTH_MAX) if detail else ""),
         command=action.command if detail else "",
     )
 
@@ -587,4 +606,5 @@ def _suggest_ssh_remedy(host: str, report: SSHHostReport, revoked: frozenset[str
         return Action() if report.serial in revoked else Action("certmesh ssh enable", host)
     if not report.hint:
         return Action()
-    return Action(advice=f"on {host}: {released_wording.strip_host(report.hint, host)}")
+    stored = released_wording.read_commands(released_wording.strip_host(report.hint, host))
+    return build_action(advice=on_host(host, stored))

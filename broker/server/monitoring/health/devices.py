@@ -11,7 +11,7 @@ from broker.server.holders.guests import served
 from broker.server.monitoring.health.finding import DEVICE_PREFIX, Finding, Notice, Outcome, attach
 from broker.server.monitoring.health.state import HealthState
 from broker.wire.certificates.guests import PROBE_PROBLEMS
-from broker.wire.monitoring.problems import Action, ProblemCode, build_problem
+from broker.wire.monitoring.problems import ProblemCode, build_action, build_problem
 
 DEVICES_MAX = 256
 FOREIGN_CHECKS_MIN = 2
@@ -27,7 +27,7 @@ def iter_problems(health: HealthState, now: UnixSeconds) -> Iterator[Finding]:
                 problem = build_problem(
                     ProblemCode.GUEST_NOT_DEPLOYED,
                     f"device {label} serves {PROBE_PROBLEMS[state]} at {row.target}",
-                    Action(
+                    build_action(
                         f"certmesh device probe {label}",
                         advice=f"install its newest {part}, then run",
                     ),

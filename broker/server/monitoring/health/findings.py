@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from broker.common import rehearsal
 from broker.common.duration import format_duration_floor
 from broker.common.errors import StorageError
+from broker.common.sentences import Command, Wording, on_host
 from broker.common.units import UnixSeconds
 from broker.server.authority.keys import root_key
 from broker.server.authority.names import shared_names
@@ -55,12 +56,15 @@ from broker.server.monitoring.shared_settings.standby_differences import iter_al
 from broker.server.rules.failover_election.phases import Phase
 from broker.wire.certificates.deployments import Deployment
 from broker.wire.cluster.failover import get_state_code
+from broker.wire.command_spans import pack
 from broker.wire.monitoring.problems import (
     Action,
     HealthProblem,
     Problem,
     ProblemCode,
+    build_action,
     build_problem,
+    build_warning,
 )
 from broker.wire.node import OutageToleranceView
 from broker.wire.processes.watchdog import SupervisedProcessEntry
@@ -147,7 +151,7 @@ def _describe_rehearsal() -> Problem:
         ProblemCode.RESTORE_REHEARSAL,
         "this is a rehearsal of a restore: it shows the backup's records, contacts no host, and "
         "issues and revokes nothing",
-        Action(rehearsal.END_COMMAND, advice="to end it"),
+        build_action(rehearsal.END_COMMAND, advice="to end it"),
     )
 
 
@@ -243,34 +247,42 @@ def _collect_unknown_host_warnings(health: HealthState, at: Moment) -> Iterable[
     for host in missing[-UNKNOWN_HOSTS_SHOWN:]:
         if peer_auth.has_lost_renewal(health.node, host):
             wait = "start the former primary, or " * bool(former_primaries.list_absent(health.node))
-            action = Action(
+            action = build_action(
                 f"certmesh invite create {host} --rejoin", advice=f"{wait}re-enroll the host"
             )
             yield Finding(
                 ProblemCode.MEMBER_UNKNOWN,
-                f"{host} cannot renew certificates or confirm revocations, because a failover or a "
-                "restore has lost its latest renewal",
-                host,
-                remedy=action.text,
+                subject=host,
                 action=action,
+                **pack(
+                    text=(
+                        f"{host} cannot renew certificates or confirm revocations, because a "
+                        "failover or a restore has lost its latest renewal"
+                    ),
+                    remedy=action.marked_text,
+                ),
             )
             continue
         if health.ledger.member_by_host(host):
             yield Finding(
                 ProblemCode.MEMBER_UNKNOWN,
-                f"a second machine has a certificate from this CA as {host}, which can happen "
-                "after a restore, and it gets no revocations",
-                host,
-                remedy="enroll it under another name, with the commands in its own status",
+                subject=host,
+                **pack(
+                    text=(
+                        f"a second machine has a certificate from this CA as {host}, which "
+                        "can happen after a restore, and it gets no revocations"
+                    ),
+                    remedy="enroll it under another name, with the commands in its own status",
+                ),
             )
             continue
         yield build_problem(
             ProblemCode.MEMBER_UNKNOWN,
             f"{host} has a certificate from this CA but is not a known host, which can happen "
             "after a restore",
-            Action(
-                advice=f"certmesh invite create {host}; then on that host: "
-                f"{peer_auth.REMOTE_REJOIN_HINT}"
+            build_action(
+                advice=t"{Command(f'certmesh invite create {host}')}; then "
+                t"{on_host('that host', peer_auth.REMOTE_REJOIN_HINT)}"
             ),
             host,
         )
@@ -337,14 +349,14 @@ def _describe_silent_primary(health: HealthState, at: Moment) -> Problem:
     unready = election.explain_unready_standby(node.get_election_inputs())
     needs_lease = health.ledger.is_shared and health.settings.failover.mode != "manual"
     action = unreachable_primary.advise_new_address(health)
-    remedy = ""
+    remedy: Wording = ""
     if get_state_code(unready) == "lagging":
-        remedy = f"{causes.PROMOTE} --force"
+        remedy = Command("certmesh standby promote --force")
         choice = recovery_reviews.describe_forced_takeover(node)
-        action = Action(remedy, advice=f"{action.text}; if it is gone, {choice}")
+        action = build_action(remedy, advice=t"{action.marked_text}; if it is gone, {choice}")
     elif election.withheld and not unready and not needs_lease:
         remedy = causes.PROMOTE
-        action = Action(remedy, advice=f"{action.text}; if it is really down")
+        action = build_action(remedy, advice=t"{action.marked_text}; if it is really down")
     return build_problem(ProblemCode.PRIMARY_SILENT, text, action, remedy=remedy)
 
 
@@ -386,7 +398,7 @@ def _iter_process_warnings(health: HealthState, at: Moment) -> Iterable[Problem]
         yield build_problem(
             ProblemCode.PROCESS_VERSION_MISMATCH,
             f"{instance} runs a different version than the broker and will restart automatically",
-            Action("certmesh restart", advice="if this persists, the broker is outdated"),
+            build_action("certmesh restart", advice="if this persists, the broker is outdated"),
             instance,
         )
     down = {
@@ -409,10 +421,12 @@ def _iter_process_warnings(health: HealthState, at: Moment) -> Iterable[Problem]
         ):
             yield HealthProblem(
                 ProblemCode.PROCESS_ERROR,
-                f"{worker.instance}: {worker.beat.last_error}",
-                worker.instance,
-                summary=f"the last run of process {worker.instance} failed",
-                detail=worker.beat.last_error,
+                subject=worker.instance,
+                **pack(
+                    text=f"{worker.instance}: {worker.beat.last_error}",
+                    summary=f"the last run of process {worker.instance} failed",
+                    detail=worker.beat.last_error,
+                ),
             )
     for process in down.values():
         name = process.program
@@ -424,7 +438,7 @@ def _iter_process_warnings(health: HealthState, at: Moment) -> Iterable[Problem]
             name,
             summary=summary,
             detail=detail,
-            action=Action("certmesh ps", advice=f"see log/{name}.log, or run"),
+            action=build_action("certmesh ps", advice=f"see log/{name}.log, or run"),
         )
     for process in processes.programs.values():
         if process.program not in down and process.ends >= CRASH_LOOP_THRESHOLD:
@@ -453,12 +467,12 @@ def _collect_outage_tolerance(
 
     Advice that an `existing` warning already covers is omitted.
     """
-    advice = outage.advice
+    advice = outage.marked_advice
     host = outage.weakest
     budget = format_duration_floor(outage.budget_s)
     if outage.met or not host:
         if advice:
-            yield Problem(ProblemCode.OUTAGE_AT_RISK, advice)
+            yield build_warning(ProblemCode.OUTAGE_AT_RISK, advice)
         return
     already_reported = outage.planned_s >= outage.budget_s and any(
         p.subject == host and p.code in RENEWAL_CODES and not outage.deployment for p in existing
@@ -470,9 +484,11 @@ def _collect_outage_tolerance(
     warning = f"the outage budget of {budget} is not met: {subject} within that time{first}"
     yield Finding(
         ProblemCode.OUTAGE_BUDGET_NOT_MET,
-        warning if already_reported or not advice else f"{warning}: {advice}",
-        host,
-        summary=warning,
-        action=None if already_reported else Action(advice=advice),
+        subject=host,
+        **pack(
+            text=warning if already_reported or not advice else t"{warning}: {advice}",
+            summary=warning,
+        ),
+        action=None if already_reported else build_action(advice=advice),
         awaits=host if outage.planned_s >= outage.budget_s else "",
     )

@@ -4,11 +4,13 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
 
+from broker.common import sentences
 from broker.common.errors import MeshError
+from broker.common.sentences import Command, Sentence, Wording, on_host
 from broker.common.settings.hooks import list_hook_executables
 from broker.common.settings.loading import load_settings
 from broker.common.settings.sections import Settings
-from broker.common.text import abbreviate_list, replace_unprintable, truncate
+from broker.common.text import abbreviate_list, replace_unprintable
 from broker.common.units import UnixSeconds
 from broker.server.engine.core.caller import Moment
 from broker.server.engine.node.state import NodeState
@@ -26,8 +28,15 @@ from broker.wire.certificates.deployments import (
     Duties,
     HostReport,
 )
+from broker.wire.command_spans import pack
 from broker.wire.ids import Service
-from broker.wire.monitoring.problems import Action, HealthProblem, Problem, build_problem
+from broker.wire.monitoring.problems import (
+    Action,
+    HealthProblem,
+    Problem,
+    build_action,
+    build_problem,
+)
 from broker.wire.monitoring.problems import ProblemCode as Code
 
 HOSTS_MAX = 256
@@ -82,10 +91,12 @@ def _shorten(problem: HealthProblem) -> HealthProblem:
     """Keep what the primary shows. It takes the remedy from its own rules, not from a member."""
     return HealthProblem(
         problem.code,
-        truncate(problem.text, TEXT_LENGTH_MAX),
-        problem.subject,
-        summary=truncate(problem.summary, TEXT_LENGTH_MAX),
-        detail=truncate(problem.detail, TEXT_LENGTH_MAX),
+        subject=problem.subject,
+        **pack(
+            text=problem.marked_text.truncate(TEXT_LENGTH_MAX),
+            summary=problem.marked_summary.truncate(TEXT_LENGTH_MAX),
+            detail=problem.marked_detail.truncate(TEXT_LENGTH_MAX),
+        ),
     )
 
 
@@ -144,9 +155,12 @@ def iter_problems(health: HealthState, now: UnixSeconds) -> Iterator[Finding]:
     node = health.node
     for row in iter_missed(node, now):
         summary = describe_absence(node, row.member_id, row.host)
-        text = f"{summary}: {format_offline_hint(row.host)}"
+        text = Sentence(t"{summary}: {format_offline_hint(row.host)}")
         yield Finding(
-            Code.MEMBER_OFFLINE, text, row.host, summary=summary, action=advise_offline(row.host)
+            Code.MEMBER_OFFLINE,
+            subject=row.host,
+            action=advise_offline(row.host),
+            **pack(text=text, summary=summary),
         )
     faulty = (key for key, row in node.deployments.items() if row.host and row.host.problems)
     for member_id in islice(faulty, HOSTS_MAX):
@@ -161,18 +175,26 @@ def iter_problems(health: HealthState, now: UnixSeconds) -> Iterator[Finding]:
 def _describe_unhealthy(host: str, problems: Sequence[HealthProblem]) -> HealthProblem:
     rules = [get_rule(problem.code) for problem in problems]
     has_one_fault = len(problems) == 1 and problems[0].code in _UNSEEN
-    text = "; ".join(problem.text for problem in problems)
-    summary = "; ".join(problem.summary or problem.text for problem in problems)
-    detail = "; ".join(problem.detail for problem in problems if problem.detail)
+    text = sentences.join("; ", (problem.marked_text for problem in problems))
+    summary = sentences.join(
+        "; ", (problem.marked_summary or problem.marked_text for problem in problems)
+    )
+    detail = sentences.join("; ", (problem.marked_detail for problem in problems if problem.detail))
     return HealthProblem(
         Code.MEMBER_UNHEALTHY,
-        replace_unprintable(f"on {host}: {text}", " "),
-        host,
-        "error" if any(rule.severity == "error" for rule in rules) else "warning",
-        summary=replace_unprintable(f"on {host}: {summary}", " "),
-        detail=replace_unprintable(detail, " "),
+        subject=host,
+        severity="error" if any(rule.severity == "error" for rule in rules) else "warning",
         action=Action(rules[0].command if has_one_fault else "certmesh doctor", host),
+        **pack(
+            text=on_host(host, text).map_parts(_make_printable),
+            summary=on_host(host, summary).map_parts(_make_printable),
+            detail=detail.map_parts(_make_printable),
+        ),
     )
+
+
+def _make_printable(text: str) -> str:
+    return replace_unprintable(text, " ")
 
 
 def iter_missed(node: NodeState, now: UnixSeconds) -> Iterator[MemberRow]:
@@ -221,11 +243,11 @@ def describe_absence(node: NodeState, member_id: str, host: str) -> str:
 
 
 def advise_offline(host: str) -> Action:
-    return Action("certmesh doctor", host, "start it, or if it is running")
+    return build_action("certmesh doctor", host, "start it, or if it is running")
 
 
-def format_offline_hint(host: str) -> str:
-    return f"start it, or run certmesh doctor, on {host}"
+def format_offline_hint(host: str) -> Wording:
+    return Sentence(t"start it, or run {Command('certmesh doctor', on=host, host_last=True)}")
 
 
 def _name_duties(owed: Duties) -> list[str]:

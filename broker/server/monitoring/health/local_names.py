@@ -16,7 +16,12 @@ from broker.server.engine.peers.deployments import record_own_reports
 from broker.server.engine.processes.state import ProcessRegistry
 from broker.wire.certificates import local_names as wire
 from broker.wire.ids import Service
-from broker.wire.monitoring.problems import Action, Problem, ProblemCode, build_problem
+from broker.wire.monitoring.problems import (
+    Problem,
+    ProblemCode,
+    build_action,
+    build_problem,
+)
 
 SILENCE_MS = 15_000
 REPORT_BYTES_MAX = 8192
@@ -75,12 +80,12 @@ def iter_own_problems(node: NodeState) -> Iterator[Problem]:
 
 
 def _describe_conflict(host: str, one: wire.AnnouncedName) -> Problem:
-    command = f"certmesh cert edit {shlex.quote(one.service)} --add-name NEW.local"
+    options = f"--add-name NEW.local --remove-name {shlex.quote(one.name)}"
     return build_problem(
         ProblemCode.NAME_CONFLICT,
         f"{one.address} answers for {one.name}, so clients do not reach {one.service} on {host}",
-        Action(
-            f"{command} --remove-name {shlex.quote(one.name)}",
+        build_action(
+            f"certmesh cert edit {shlex.quote(one.service)} {options}",
             host,
             "rename that machine, or the service",
         ),

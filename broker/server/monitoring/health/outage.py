@@ -12,6 +12,7 @@ from itertools import islice
 from msgspec.structs import replace
 
 from broker.common.errors import MeshError
+from broker.common.sentences import Command, Wording
 from broker.common.units import UnixSeconds
 from broker.server.authority.names.policy import get_issuing_ca_constraints
 from broker.server.engine.peers import absence, service_lifetimes
@@ -25,6 +26,7 @@ from broker.server.rules.policy.ca_outage_budget import (
     suggest_fix_for_service,
 )
 from broker.wire.authority.policy import Policy
+from broker.wire.command_spans import pack
 from broker.wire.node import MemberListEntry, OutageToleranceView
 
 CRL_CANDIDATES_MAX = 64
@@ -108,22 +110,24 @@ def _include_deployments(
     met = first.not_after >= limit
     short = {expiry.member_id for expiry in earlier if expiry.not_after < limit}
     is_policy_short = view.planned_s < view.budget_s
+    keeps_advice = met or is_policy_short
+    advice = view.marked_advice if keeps_advice else _suggest_fix(health, policy, first, host)
     return replace(
         view,
         met=met,
         weakest=host,
         survives_until=first.not_after,
         short_members=0 if met else max(view.short_members, len(short)),
-        advice=view.advice if met or is_policy_short else _suggest_fix(health, policy, first, host),
+        **pack(advice=advice),
         ends_first="certificate",
         deployment=first.describe(host),
         service=first.service,
     )
 
 
-def _suggest_fix(health: HealthState, policy: Policy, expiry: DeployedExpiry, host: str) -> str:
+def _suggest_fix(health: HealthState, policy: Policy, expiry: DeployedExpiry, host: str) -> Wording:
     if not expiry.service:
-        return f"certmesh doctor, on {host}"
+        return Command("certmesh doctor", on=host, host_last=True)
     guest = health.ledger.find_service(expiry.member_id, expiry.service)
     lifetime_s = service_lifetimes.get_lifetime_s(health.ledger, guest) if guest else 0
     return suggest_fix_for_service(policy, expiry.service, host, lifetime_s)

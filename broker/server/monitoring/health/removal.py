@@ -13,6 +13,7 @@ from broker.common.display.rejoin_hint import (
     format_rejoin_hint,
 )
 from broker.common.errors import WithheldError
+from broker.common.sentences import Command, Sentence, Wording
 from broker.server.cluster.failover import fencing, reclaim
 from broker.server.engine.core.caller import Moment
 from broker.server.engine.node.state import NodeState
@@ -20,10 +21,11 @@ from broker.server.monitoring.health.finding import Finding, attach
 from broker.server.monitoring.health.rules import get_rule
 from broker.server.monitoring.health.state import HealthState
 from broker.wire.certificates.deployments import Deployment
-from broker.wire.monitoring.problems import Action, Problem, build_problem
+from broker.wire.command_spans import pack
+from broker.wire.monitoring.problems import Action, Problem, build_action, build_problem
 from broker.wire.monitoring.problems import ProblemCode as Code
 
-RECLAIM = Action(
+RECLAIM = build_action(
     "certmesh ca reclaim", advice="if that was a mistake, switch that machine off, and run here"
 )
 _OF_OWN_SERVERS = ("service.", Code.SSH_HOST_SETUP)
@@ -44,7 +46,7 @@ def correct_hint(node: NodeState, entry: Deployment) -> Deployment:
     """Do not advise a renewal, which the CA would refuse."""
     if not entry.problem or entry.kind == "host" or entry.state == "waiting" or entry.source:
         return entry
-    return replace(entry, hint=_choose_hint(node), command="")
+    return replace(entry, command="", **pack(hint=_choose_hint(node)))
 
 
 def iter_relevant(node: NodeState, problems: Iterable[Problem]) -> Iterator[Problem]:
@@ -54,7 +56,7 @@ def iter_relevant(node: NodeState, problems: Iterable[Problem]) -> Iterator[Prob
         code = problem.code
         if code in {Code.CERTIFICATE_RENEWAL_FAILING, Code.MEMBER_RENEWAL_OVERDUE}:
             assert isinstance(problem, Finding)
-            yield replace(problem, remedy=hint, action=Action(advice=hint))
+            yield replace(problem, action=build_action(advice=hint), **pack(remedy=hint))
         elif code.startswith(_OF_OWN_SERVERS) or (
             get_rule(code).scope in {"node", "local"} and not code.startswith(_OF_KEY_HOLDERS)
         ):
@@ -75,28 +77,33 @@ def find_problem(health: HealthState, at: Moment) -> Problem | None:
         return _describe_replaced_ca(health, at, text, rejoin)
     if node.fenced_by:
         text += ". If no key holder is left, restore a backup on a new machine"
-    return build_problem(Code.NODE_REMOVED, text, Action(advice=f"to rejoin, {rejoin}"))
+    return build_problem(Code.NODE_REMOVED, text, build_action(advice=t"to rejoin, {rejoin}"))
 
 
-def _describe_replaced_ca(health: HealthState, at: Moment, text: str, rejoin: str) -> Problem:
+def _describe_replaced_ca(health: HealthState, at: Moment, text: str, rejoin: Wording) -> Problem:
     """Advise erasing the key only while another CA answers. An alert is read too late for that."""
     node = health.node
-    retire = (
-        f"erase the CA key that this host still has: certmesh ca destroy; or to rejoin, {rejoin}"
+    retire = Sentence(
+        t"erase the CA key that this host still has: {Command('certmesh ca destroy')}; or to "
+        t"rejoin, {rejoin}"
     )
     running = fencing.find_running_successor(health.failover, at.now_ms)
     refusal = _find_reclaim_refusal(health)
     if running is None:
         text += ". The other machine does not answer, so this may be the only CA"
-        action = replace(RECLAIM, advice="start it, or if it was restored by mistake and is gone")
+        action = replace(
+            RECLAIM, **pack(advice="start it, or if it was restored by mistake and is gone")
+        )
         if refusal is not None:
-            action = Action(advice=f"start it, or {refusal.hint}")
+            action = build_action(advice=t"start it, or {refusal.marked_hint}")
     elif running.host != node.host:
         text += f". {running.host} has the CA's key and records, and can take over"
-        action = Action(advice=f"once {running.host} or that machine is the primary, {retire}")
+        action = build_action(
+            advice=t"once {running.host} or that machine is the primary, {retire}"
+        )
     else:
-        advice = f"if that machine stays the CA, {retire}"
-        action = Action(advice=advice if refusal else f"{RECLAIM.text}; {advice}")
+        advice = Sentence(t"if that machine stays the CA, {retire}")
+        action = build_action(advice=advice if refusal else t"{RECLAIM.marked_text}; {advice}")
     alert = build_problem(
         Code.RESTORE_REPLACED,
         f"the CA has stopped, because {node.explain_fence()}",

@@ -17,7 +17,7 @@ from broker.server.monitoring.health.state import HealthState
 from broker.wire.certificates.deployments import Deployment
 from broker.wire.cluster.failover import StandbyListEntry
 from broker.wire.hosts.approval import SERVICE_METHOD
-from broker.wire.monitoring.problems import Action, build_problem
+from broker.wire.monitoring.problems import Action, build_action, build_problem
 from broker.wire.monitoring.problems import ProblemCode as Code
 
 APPROVALS_MAX = 256
@@ -153,7 +153,7 @@ def describe_storage_failure(health: HealthState, error: StorageFailure | Storag
     problem = build_problem(
         Code.LEDGER_UNWRITABLE,
         f"the ledger is not writable, so {effect}",
-        Action(advice=error.hint),
+        build_action(advice=error.marked_hint),
         detail=error.detail,
     )
     return attach(problem, () if _is_reported_by_primary(health) else (notice,))

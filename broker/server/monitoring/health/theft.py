@@ -10,7 +10,8 @@ from typing import NamedTuple
 
 from broker.common.display.formatting import short_id
 from broker.common.errors import WithheldError
-from broker.common.text import TEXT_LENGTH_MAX, abbreviate_list, truncate
+from broker.common.sentences import Command, assign_host
+from broker.common.text import TEXT_LENGTH_MAX, abbreviate_list
 from broker.server.authority.changes import rollover_readiness, ssh_rollover
 from broker.server.authority.keys.rollover_keys import has_ca_key
 from broker.server.authority.revocation.ssh_trust import is_ssh_ca_key_revoked
@@ -25,8 +26,10 @@ from broker.server.monitoring.health.finding import Finding
 from broker.server.monitoring.health.state import HealthState
 from broker.server.rules.pki.authority import compute_sha256_fingerprint
 from broker.wire.cluster.failover_probes import SlotReport, SlotSummary
+from broker.wire.command_spans import pack
 from broker.wire.journal.facts import TOTPRotated
-from broker.wire.monitoring.problems import Action, Problem, ProblemCode
+from broker.wire.monitoring.problems import Action, Problem, ProblemCode, build_action
+from broker.wire.released_wording import read_commands
 
 ACTOR = "broker"
 HOSTS_LISTED_MAX = 3
@@ -52,10 +55,12 @@ def iter_problems(health: HealthState, at: Moment) -> Iterator[Problem]:
         hosts = abbreviate_list([holder.host for holder in theft.holders], HOSTS_LISTED_MAX)
         yield Finding(
             ProblemCode.CA_KEY_EXPOSED,
-            f"the CA key was stolen with {hosts}, and the mesh is not safe yet",
-            theft.holders[0].host,
-            remedy=truncate(action.text, TEXT_LENGTH_MAX),
+            subject=theft.holders[0].host,
             action=action,
+            **pack(
+                text=f"the CA key was stolen with {hosts}, and the mesh is not safe yet",
+                remedy=action.marked_text.truncate(TEXT_LENGTH_MAX),
+            ),
         )
 
 
@@ -113,9 +118,10 @@ def _iter_steps(health: HealthState, theft: Theft, at: Moment) -> Iterator[Actio
     ledger = health.ledger
     pin = health.node.require_key_holder_role().pin
     if health.node.role != "primary":
-        yield Action(
-            advice="to see the next step: certmesh status, on the primary; upgrade the "
-            "primary if it does not list this problem"
+        yield build_action(
+            advice=t"to see the next step: "
+            t"{Command('certmesh status', on='the primary', host_last=True)}; upgrade the "
+            t"primary if it does not list this problem"
         )
         return
     is_exposed = theft.exposes(ledger, pin)
@@ -126,7 +132,7 @@ def _iter_steps(health: HealthState, theft: Theft, at: Moment) -> Iterator[Actio
         yield from _iter_rollover_steps(health, theft, at)
         return
     if not _has_new_totp_key(ledger, pin):
-        yield Action(
+        yield build_action(
             "certmesh enrollment rotate-totp",
             health.node.host,
             advice="replace the key behind the enrollment codes",
@@ -147,15 +153,15 @@ def _iter_manual_steps(theft: Theft, *steps: Step) -> Iterator[Action]:
 
 
 def _describe_manual_step(row: TheftRow) -> Action:
-    return Action(
+    return build_action(
         f"certmesh review close {short_id(row.review_id)}",
-        advice=f"{row.advice}; when that is done",
+        advice=t"{read_commands(row.advice)}; when that is done",
     )
 
 
 def _iter_ssh_login_steps(ledger: Ledger, pin: str) -> Iterator[Action]:
     if not is_ssh_ca_key_revoked(ledger, pin, "user"):
-        yield Action(
+        yield build_action(
             "certmesh ssh revoke-ca --current",
             advice="make sure that you can reach each host without an SSH certificate, and"
             " then stop all certificate logins",
@@ -166,7 +172,7 @@ def _iter_old_ssh_ca_steps(ledger: Ledger, theft: Theft) -> Iterator[Action]:
     for pin in ledger.list_ssh_authorities():
         # `ssh revoke-ca` revokes a host CA key only together with its user CA key.
         if theft.exposes(ledger, pin) and not is_ssh_ca_key_revoked(ledger, pin, "host"):
-            yield Action(
+            yield build_action(
                 "certmesh ssh revoke-ca",
                 advice="sign people's SSH keys again, wait until the hosts have renewed, and "
                 "then revoke the old SSH CA",
@@ -178,16 +184,16 @@ def _iter_rollover_steps(health: HealthState, theft: Theft, at: Moment) -> Itera
     host = health.node.host
     rollover = health.node.rollover()
     if health.authority.keys.issuer is None:
-        yield Action("certmesh ca unlock", host, advice="unlock the CA key")
+        yield build_action("certmesh ca unlock", host, advice="unlock the CA key")
     try:
         health.node.require_no_other_primary_possible(at.now_ms)
     except WithheldError as error:
-        yield Action(advice=f"on {host}, {error.hint}")
+        yield build_action(advice=t"on {host}, {assign_host(host, error.marked_hint)}")
     if rollover is None:
         # The passphrase that starts the rollover protects the new root key.
         if report := report_slots(health):
             yield from _iter_passphrase_steps(host, report, theft)
-        yield Action(
+        yield build_action(
             "certmesh ca rollover start",
             host,
             advice="create a new CA, and create no invites until it signs",
@@ -195,13 +201,15 @@ def _iter_rollover_steps(health: HealthState, theft: Theft, at: Moment) -> Itera
     elif rollover.phase == "switched":
         waiting = _describe_retirement(health, rollover, at)
         reason = "the thief has the new CA too, so another rollover must follow this one"
-        yield Action(waiting.command, advice=f"{reason}; {waiting.advice}")
+        yield build_action(waiting.command, advice=t"{reason}; {waiting.marked_advice}")
     elif theft.exposes(health.ledger, rollover.pin):
-        yield Action(
+        yield build_action(
             "certmesh ca rollover abort", host, advice="the thief may have the next CA's key too"
         )
     elif not has_ca_key(health.authority, rollover.pin):
-        yield Action("certmesh ca rollover abort", host, advice=f"{host} lacks the next CA's key")
+        yield build_action(
+            "certmesh ca rollover abort", host, advice=f"{host} lacks the next CA's key"
+        )
     else:
         yield _describe_switch(health, rollover, at)
 
@@ -211,7 +219,7 @@ def _describe_switch(health: HealthState, rollover: RolloverRow, at: Moment) -> 
     node = health.node
     readiness = rollover_readiness.compute_rollover_readiness(authority, rollover, at.now)
     if advice := ssh_rollover.format_host_advice(authority, rollover, readiness):
-        return Action(advice=advice)
+        return build_action(advice=advice)
     waiting = {
         *readiness.online_not_ready,
         *rollover_readiness.list_standbys_without_next_ca_key(authority, rollover),
@@ -219,19 +227,22 @@ def _describe_switch(health: HealthState, rollover: RolloverRow, at: Moment) -> 
     }
     if waiting:
         hosts = abbreviate_list(sorted(waiting), HOSTS_LISTED_MAX)
-        return Action("certmesh ca rollover status", advice=f"wait for the new CA to reach {hosts}")
-    return Action(
+        return build_action(
+            "certmesh ca rollover status", advice=f"wait for the new CA to reach {hosts}"
+        )
+    return build_action(
         "certmesh ca rollover finish",
         node.host,
-        advice="give the new root to clients without a node "
-        "(certmesh ca export --next), and then let it sign",
+        advice=t"give the new root to clients without a node "
+        t"({Command('certmesh ca export --next')}), and then let it sign",
     )
 
 
 def _describe_retirement(health: HealthState, rollover: RolloverRow, at: Moment) -> Action:
     why = rollover_readiness.explain_why_old_ca_is_not_retired(health.authority, rollover, at.now)
-    return Action(
-        "certmesh ca rollover status", advice=f"{why}; re-enroll any host that stays on this list"
+    return build_action(
+        "certmesh ca rollover status",
+        advice=t"{why}; re-enroll any host that stays on this list",
     )
 
 
@@ -251,7 +262,7 @@ def _iter_slot_steps(health: HealthState, theft: Theft, pin: str) -> Iterator[Ac
     for host in (holder.host for holder in health.ledger.list_ca_key_holders()):
         report = reports.get(host)
         if report is None or report.pin != pin:
-            yield Action(
+            yield build_action(
                 f"certmesh standby remove {host}",
                 advice=f"start or upgrade {host}, which has not reported how it unlocks the new"
                 " CA key; if it is gone",
@@ -261,10 +272,11 @@ def _iter_slot_steps(health: HealthState, theft: Theft, pin: str) -> Iterator[Ac
         for slot in report.slots:
             if slot.uses_old_key:
                 peer = f" --peer {slot.peer}" if slot.peer else ""
-                yield Action(
-                    advice="replace a slot that still uses the stolen wrapping key: "
-                    f"certmesh ca slot remove {slot.slot_id}, then certmesh ca slot add "
-                    f"{slot.kind}{peer}, on {host}"
+                yield build_action(
+                    advice=t"replace a slot that still uses the stolen wrapping key: "
+                    t"{assign_host(host, Command(f'certmesh ca slot remove {slot.slot_id}'))}, "
+                    t"then "
+                    t"{Command(f'certmesh ca slot add {slot.kind}{peer}', on=host, host_last=True)}"
                 )
 
 
@@ -272,13 +284,13 @@ def _iter_passphrase_steps(host: str, report: SlotReport, theft: Theft) -> Itera
     slots = [slot for slot in report.slots if slot.kind == "passphrase"]
     exposed = [slot for slot in slots if slot.uses_old_key or slot.created_at <= theft.cut_off_at]
     if exposed == slots:
-        yield Action(
+        yield build_action(
             "certmesh ca slot add passphrase",
             host,
             advice="set a passphrase that was not in use before the theft",
         )
     for slot in exposed:
-        yield Action(
+        yield build_action(
             f"certmesh ca slot remove {slot.slot_id}",
             host,
             advice="store the new passphrase safely, and then use it to remove an old one",

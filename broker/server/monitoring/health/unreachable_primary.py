@@ -4,7 +4,9 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
+from broker.common import sentences
 from broker.common.duration import format_duration_floor
+from broker.common.sentences import Command, Sentence, Wording
 from broker.common.settings.advertised_addresses import split_host_and_port
 from broker.common.settings.sections import ListenSettings
 from broker.server.engine.core.caller import Moment
@@ -12,8 +14,9 @@ from broker.server.engine.peers.presence import compute_heartbeat_timeout_s
 from broker.server.monitoring.health.finding import Finding, attach, delegate, list_notices
 from broker.server.monitoring.health.state import HealthState
 from broker.server.monitoring.shared_settings import lent_targets
+from broker.wire.command_spans import pack
 from broker.wire.ids import Service
-from broker.wire.monitoring.problems import Action, Problem, build_problem
+from broker.wire.monitoring.problems import Action, Problem, build_action, build_problem
 from broker.wire.monitoring.problems import ProblemCode as Code
 
 EFFECTS_SHOWN = 3
@@ -56,28 +59,35 @@ def _advise(health: HealthState, primary: str) -> Action:
     action = advise_new_address(health)
     if health.node.role != "member" or len(health.node.get_other_key_holder_endpoints()) > 1:
         return action  # a standby can take over, so nothing has to be rebuilt
-    return replace(action, advice=f"{advise_rebuild(health, primary)}; if it has a new address")
+    return replace(
+        action, **pack(advice=t"{advise_rebuild(health, primary)}; if it has a new address")
+    )
 
 
 def advise_new_address(health: HealthState) -> Action:
     primary = health.node.get_remote_primary_endpoint()
     default_port = split_host_and_port(ListenSettings().mesh)[1]
     port = f":{primary.mesh_port}" if primary and primary.mesh_port != default_port else ""
-    command = f"certmesh config set discovery.peers ADDRESS{port}"
-    return Action(command, advice="start it, or if it has a new address")
+    command = Command(f"certmesh config set discovery.peers ADDRESS{port}")
+    return build_action(command, advice="start it, or if it has a new address")
 
 
-def advise_rebuild(health: HealthState, primary: str) -> str:
+def advise_rebuild(health: HealthState, primary: str) -> Wording:
     """Return the first step after the failure of a CA that has no standby."""
     node = health.node
     lent = lent_targets.get(health.sharing)
     if node.own_copies is not None and node.own_copies.held:
-        step = f"rebuild it from the newest backup; on {node.host}: certmesh backup list"
+        step: Wording = Sentence(
+            t"rebuild it from the newest backup; {Command('certmesh backup list', on=node.host)}"
+        )
     elif lent is not None and lent.keepers:
-        step = f"rebuild it from the newest backup; on {lent.keepers[0]}: certmesh backup list"
+        step = Sentence(
+            t"rebuild it from the newest backup; "
+            t"{Command('certmesh backup list', on=lent.keepers[0])}"
+        )
     else:
         step = "find your newest backup and the recovery kit, and restore it on a new machine"
-    return f"start {primary}; if it is lost, {step}"
+    return Sentence(t"start {primary}; if it is lost, {step}")
 
 
 def absorb_effects(found: list[Problem]) -> list[Problem]:
@@ -92,14 +102,16 @@ def absorb_effects(found: list[Problem]) -> list[Problem]:
     callers = (Service.HEARTBEAT, Service.ROSTER_SYNC, *([Service.RENEWAL] if renewals else []))
     parts = [p for p in found if _is_renewal(p) or _is_error_of(p, callers)]
     finding = attach(cause, list_notices(parts))
-    shown = [renewal.summary or renewal.text for renewal in renewals[:EFFECTS_SHOWN]]
+    shown: list[Wording] = [
+        renewal.marked_summary or renewal.marked_text for renewal in renewals[:EFFECTS_SHOWN]
+    ]
     if len(renewals) > EFFECTS_SHOWN:
         shown.append(f"and {len(renewals) - EFFECTS_SHOWN} more")
-    summary = "; ".join((finding.summary, *shown))
+    summary = sentences.join("; ", (finding.marked_summary, *shown))
+    whole = build_problem(cause.code, summary, finding.action, detail=finding.marked_detail)
     combined = replace(
         finding,
-        summary=summary,
-        text=build_problem(cause.code, summary, finding.action, detail=finding.detail).text,
+        **pack(summary=summary, text=whole.marked_text),
         effects=tuple(delegate(part, is_delegated=False) for part in parts),
     )
     return [combined if p is cause else p for p in found if p not in parts]

@@ -14,6 +14,7 @@ from broker.common.clock import boottime_ms
 from broker.common.errors import MeshError, StorageError
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
+from broker.common.sentences import on_host
 from broker.common.text import TEXT_LENGTH_MAX
 from broker.server.engine.core.caller import Moment
 from broker.server.engine.node import clock
@@ -23,12 +24,14 @@ from broker.server.monitoring.health.outage import build_outage_tolerance_view
 from broker.server.monitoring.health.rules import get_rule
 from broker.server.monitoring.health.state import HealthState
 from broker.wire.certificates.deployments import Deployment
+from broker.wire.command_spans import pack
 from broker.wire.monitoring.problems import (
     PROBLEMS_MAX,
-    Action,
     HealthProblem,
     Problem,
     ProblemCode,
+    build_action,
+    build_warning,
 )
 from broker.wire.node import HealthScope, OutageToleranceView
 
@@ -196,7 +199,7 @@ def limit(problems: Sequence[HealthProblem]) -> tuple[HealthProblem, ...]:
     code = ProblemCode.STATUS_TRUNCATED
     is_exact = all(problem.code != code for problem in omitted)
     text = f"and {len(omitted)} more warnings" if is_exact else "and more warnings"
-    return (*shown, replace(_complete(Problem(code, text)), since=omitted[0].since))
+    return (*shown, replace(_complete(build_warning(code, text)), since=omitted[0].since))
 
 
 def _get_interval_ms(health: HealthState) -> int:
@@ -224,19 +227,22 @@ def _complete(problem: Problem) -> HealthProblem:
     finding = attach(problem, ())
     rule = get_rule(problem.code)
     usual = rule.build_action(finding.subject)
-    action = finding.action or Action(advice=finding.remedy)
+    action = finding.action or build_action(advice=finding.marked_remedy)
     if not 0 < len(action.text) <= TEXT_LENGTH_MAX:  # half a command could do something else
         action = usual
+    has_remedy = 0 < len(finding.remedy) <= TEXT_LENGTH_MAX
     return HealthProblem(
         code=finding.code,
-        text=finding.text[:TEXT_LENGTH_MAX],
         subject=finding.subject,
         severity="error" if _is_error(finding) else rule.severity,
-        remedy=finding.remedy if 0 < len(finding.remedy) <= TEXT_LENGTH_MAX else usual.text,
-        summary=(finding.summary or finding.text)[:TEXT_LENGTH_MAX],
-        detail=finding.detail[:TEXT_LENGTH_MAX],
         action=action,
         deployment=finding.deployment,
+        **pack(
+            text=finding.marked_text.cut(TEXT_LENGTH_MAX),
+            remedy=finding.marked_remedy if has_remedy else usual.marked_text,
+            summary=(finding.marked_summary or finding.marked_text).cut(TEXT_LENGTH_MAX),
+            detail=finding.marked_detail.cut(TEXT_LENGTH_MAX),
+        ),
     )
 
 
@@ -260,10 +266,14 @@ def _attribute(problem: HealthProblem, host: str) -> HealthProblem:
     return replace(
         problem,
         node=host,
-        summary=f"on {host}: {problem.summary}"[:TEXT_LENGTH_MAX] if problem.summary else "",
         action=replace(action, host=action.host or host) if action else None,
-        text=f"on {host}: {problem.text}"[:TEXT_LENGTH_MAX],
-        remedy=f"on {host}: {problem.remedy}"[:TEXT_LENGTH_MAX],
+        **pack(
+            summary=on_host(host, problem.marked_summary).cut(TEXT_LENGTH_MAX)
+            if problem.summary
+            else "",
+            text=on_host(host, problem.marked_text).cut(TEXT_LENGTH_MAX),
+            remedy=on_host(host, problem.marked_remedy).cut(TEXT_LENGTH_MAX),
+        ),
     )
 
 

@@ -4,6 +4,7 @@ These report events. Alerts about lasting problems come from the health verdict.
 """
 
 from broker.common.clock import boottime_ms
+from broker.common.sentences import Command, Sentence, Wording
 from broker.common.units import Millis, UnixSeconds
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.peers import former_primaries
@@ -143,7 +144,9 @@ def _record_promotion_alert(
     # The promotion is the first row of its term, so the previous primary wrote the row before it.
     last_row = notifications.ledger.get_row_at_sequence(sequence - 1)
     previous = last_row.node if last_row is not None else ""
-    detail = alerts.describe_promotion_to_primary(previous, fact.host, fact.cause, fact.evidence)
+    detail: Wording = alerts.describe_promotion_to_primary(
+        previous, fact.host, fact.cause, fact.evidence
+    )
     standbys = {*notifications.node.get_other_key_holder_endpoints()}
     if fact.cause == "silence" and standbys <= {previous}:
         detail += f" No standby is available until {previous} is back."
@@ -151,14 +154,16 @@ def _record_promotion_alert(
     if is_forced:
         detail = f"An operator made {fact.host} the primary. {previous} did not hand over."
     if any(gap.sequence > sequence for gap in notifications.ledger.list_open_gaps()):
-        detail += " The last changes may be missing: see certmesh review list."
+        detail += Sentence(
+            t" The last changes may be missing: see {Command('certmesh review list')}."
+        )
     if fact.caretaker:
         detail += f" {fact.host} is a caretaker: it renews, but refuses enrollment."
     is_planned = fact.cause in alerts.PLANNED_CAUSES and not is_forced
     step = alerts.PLANNED_PROMOTION_STEP if is_planned else alerts.UNPLANNED_PROMOTION_STEP
     about = f"term-{notifications.ledger.term}"
     _save_alert(
-        batch, alerts.Alert("failover.promoted", about, fact.host, now, step, detail=detail)
+        batch, alerts.Alert("failover.promoted", about, fact.host, now, step, detail=str(detail))
     )
     return True
 

@@ -163,7 +163,7 @@ def _report_if_due(
         f"{format_duration_floor(silent_ms // 1000)}",
         detail=f"{node.host} gets no answer from it, and there is no standby",
         impact="Nothing is issued, renewed or revoked. Certificates work until they expire.",
-        hint=unreachable_primary.advise_rebuild(notifications.health, primary.host),
+        hint=str(unreachable_primary.advise_rebuild(notifications.health, primary.host)),
     )
     _queue(notifications, batch, notice, _list_recipients(notifications))
     return replace(memory, notice_id=notice.notice_id, primary=primary.host)

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from broker.common.errors import NotFoundError, StorageError
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
+from broker.common.sentences import Command
 from broker.common.units import Millis, UnixSeconds
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
@@ -368,7 +369,7 @@ def send_test_notification(
     if not names or request.target not in {"", *names}:
         raise NotFoundError(
             f"no {request.target[:64] or 'notification'} target is configured",
-            hint="add one with certmesh notify add",
+            hint=t"add one with {Command('certmesh notify add')}",
         )
     notice = make_notification_builder(notifications, caller.now).build_test_notification(
         generate_notification_id(notifications), request.operator

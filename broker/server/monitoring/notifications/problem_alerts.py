@@ -11,6 +11,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from broker.common.display import health
+from broker.common.sentences import on_host
 from broker.common.settings.sections import Settings
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Moment
@@ -23,6 +24,7 @@ from broker.server.monitoring.health.verdict import HealthVerdict
 from broker.server.monitoring.notifications import outbox
 from broker.server.monitoring.notifications.logic import alerts
 from broker.server.monitoring.notifications.state import NotificationState
+from broker.wire.command_spans import pack
 from broker.wire.monitoring.notifications import NoticeEvent
 from broker.wire.monitoring.problems import HealthProblem, ProblemCode
 
@@ -93,7 +95,7 @@ def _name_origin(problem: HealthProblem, own_host: str) -> HealthProblem:
     """Name the host that "this host" refers to, because an alert is read elsewhere."""
     if problem.node or get_rule(problem.code).scope in {"mesh", "holders"}:
         return problem
-    return replace(problem, summary=f"on {own_host}: {health.summarize(problem)}")
+    return replace(problem, **pack(summary=on_host(own_host, health.summarize(problem))))
 
 
 def _awaits_report(node: NodeState, row: AlertRow, at: Moment) -> bool:
@@ -160,7 +162,7 @@ def _raise(batch: Batch, about: str, problem: HealthProblem, own_host: str, at: 
     if get_rule(problem.code).scope in {"mesh", "holders"}:
         host = problem.subject or host
     step = alerts.URGENT_PROBLEM_STEP if problem.severity == "error" else 0
-    detail = alerts.sanitize_line(health.explain(problem), alerts.DETAIL_LENGTH_MAX)
+    detail = alerts.sanitize_line(str(health.explain(problem)), alerts.DETAIL_LENGTH_MAX)
     row = AlertRow(RAISED, about, host, problem.since or at.now, step, "", detail, told=False)
     batch.run_unreplicated_ledger_write(partial(Ledger.save_alert, alert=row))
 

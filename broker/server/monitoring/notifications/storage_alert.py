@@ -59,7 +59,7 @@ def _build_storage_failure_notice(
     notice = outbox.make_notification_builder(notifications, failure.at).build_alert_notification(
         outbox.generate_notification_id(notifications), alert
     )
-    return replace(notice, hint=failure.hint)
+    return replace(notice, hint=failure.marked_hint.text)
 
 
 def _flush_after_recovery(notifications: NotificationState, batch: Batch) -> None:

@@ -12,6 +12,7 @@ from urllib.parse import urlsplit
 
 from broker.common.display.dns_records import format_address_record
 from broker.common.host.addresses import resolve_name
+from broker.common.sentences import Command, Sentence, Wording, on_host
 from broker.common.settings import shared
 from broker.common.settings.advertised_addresses import filter_ip_literals, split_host_and_port
 from broker.common.settings.notify_targets import OPTION_KEYS
@@ -23,6 +24,7 @@ from broker.server.holders.acme.ca_hostname import certificate_has_name
 from broker.server.monitoring.shared_settings import apply
 from broker.server.monitoring.shared_settings.state import SharingState
 from broker.wire import released_wording
+from broker.wire.command_spans import pack
 from broker.wire.ids import Service
 from broker.wire.monitoring.sharing import NAME_OMITS_STANDBY, FeatureReport
 from broker.wire.processes.watchdog import ON_DEMAND_GROUPS
@@ -45,7 +47,7 @@ class Finding(NamedTuple):
     """The fields of a `FeatureReport` that say why the feature does not work."""
 
     problem: str = ""
-    hint: str = ""
+    hint: Wording = ""
     cause: str = ""
 
 
@@ -68,19 +70,30 @@ def report_features(sharing: SharingState, now_ms: Millis) -> tuple[FeatureRepor
             digests = _digest_values(sharing, feature) if is_on else {}
             problem = problem[:TEXT_LENGTH_MAX]
             reports.append(
-                FeatureReport(feature.name, is_on, own, digests, problem, hint, is_starting, cause)
+                FeatureReport(
+                    feature.name,
+                    is_on,
+                    own,
+                    digests,
+                    problem,
+                    is_starting=is_starting,
+                    cause=cause,
+                    **pack(hint=hint),
+                )
             )
     if finding := _check_crl_url(sharing):
         reports.append(_build_failure(CRL_URL, finding))
     if rollover_keys.lacks_retiring_key(sharing.authority):
-        finding = _advise(sharing, "it has not received that CA's key", "certmesh logs roster-sync")
+        finding = _advise(
+            sharing, "it has not received that CA's key", Command("certmesh logs roster-sync")
+        )
         reports.append(_build_failure("retiring-ca", finding))
     return tuple(reports)
 
 
 def _build_failure(name: str, finding: Finding) -> FeatureReport:
     problem, hint, cause = finding
-    return FeatureReport(name, is_on=True, problem=problem, hint=hint, cause=cause)
+    return FeatureReport(name, is_on=True, problem=problem, cause=cause, **pack(hint=hint))
 
 
 def is_settled(sharing: SharingState) -> bool:
@@ -109,9 +122,9 @@ def list_unshared(sharing: SharingState) -> tuple[str, ...]:
     )
 
 
-def _advise(sharing: SharingState, problem: str, action: str) -> Finding:
+def _advise(sharing: SharingState, problem: str, action: Wording) -> Finding:
     """Return a finding whose hint names this node, because other key holders show it."""
-    return Finding(problem, f"on {sharing.node.host}: {action}")
+    return Finding(problem, on_host(sharing.node.host, action))
 
 
 def _digest_values(sharing: SharingState, feature: shared.SharedFeature) -> dict[str, str]:
@@ -136,10 +149,13 @@ def _check_settings(sharing: SharingState, feature: shared.SharedFeature) -> Fin
         return _advise(
             sharing,
             "it cannot decrypt the newest settings while it is locked",
-            "certmesh ca unlock",
+            Command("certmesh ca unlock"),
         )
     if feature.name in sharing.sealed:
-        return Finding("it cannot decrypt the shared settings", "repeat certmesh notify add")
+        return Finding(
+            "it cannot decrypt the shared settings",
+            Sentence(t"repeat {Command('certmesh notify add')}"),
+        )
     if reason := sharing.rejected.get(feature.name):
         return _advise(
             sharing,
@@ -148,7 +164,9 @@ def _check_settings(sharing: SharingState, feature: shared.SharedFeature) -> Fin
         )
     if sharing.error and feature.name in apply.get_local_copy(sharing).features:
         return _advise(
-            sharing, f"it cannot apply the shared settings: {sharing.error}", "certmesh doctor"
+            sharing,
+            f"it cannot apply the shared settings: {sharing.error}",
+            Command("certmesh doctor"),
         )
     return None
 
@@ -156,14 +174,18 @@ def _check_settings(sharing: SharingState, feature: shared.SharedFeature) -> Fin
 def _check_errors(sharing: SharingState, feature: shared.SharedFeature) -> Finding | None:
     """Return a failure that this node has seen."""
     if feature.name == "backup" and (failure := sharing.backups.progress.failure):
-        return _advise(sharing, f"its last backup failed: {failure}", "certmesh backup create")
+        return _advise(
+            sharing, f"its last backup failed: {failure}", Command("certmesh backup create")
+        )
     if not feature.listener:
         return None
     port = _get_port(sharing, feature)
     for worker in apply.iter_workers(sharing, feature.programs[0]):
         is_current = not sharing.outdated.get(worker.pid)
         if is_current and worker.beat.last_error and port not in worker.beat.ports:
-            return _advise(sharing, worker.beat.last_error, f"certmesh logs {worker.service}")
+            return _advise(
+                sharing, worker.beat.last_error, Command(f"certmesh logs {worker.service}")
+            )
     return _check_ca_name(sharing, feature) or _check_certificate(sharing, feature)
 
 
@@ -171,8 +193,10 @@ def _check_certificate(sharing: SharingState, feature: shared.SharedFeature) -> 
     name = _get_ca_name(sharing, feature)
     if not name or certificate_has_name(sharing.node, name) is not False:
         return None
-    finding = _advise(sharing, f"its certificate lacks {name}", "certmesh cert renew")
-    return Finding(finding.problem, f"it should renew within a minute; if not, {finding.hint}")
+    finding = _advise(sharing, f"its certificate lacks {name}", Command("certmesh cert renew"))
+    return Finding(
+        finding.problem, Sentence(t"it should renew within a minute; if not, {finding.hint}")
+    )
 
 
 def _check_started(sharing: SharingState, feature: shared.SharedFeature) -> Finding | None:
@@ -182,10 +206,10 @@ def _check_started(sharing: SharingState, feature: shared.SharedFeature) -> Find
     service = feature.programs[0]
     workers = list(apply.iter_workers(sharing, service))
     if not workers:
-        return _advise(sharing, f"its {service} process is not running", "certmesh ps")
+        return _advise(sharing, f"its {service} process is not running", Command("certmesh ps"))
     port = _get_port(sharing, feature)
     if port and not any(port in worker.beat.ports for worker in workers):
-        return _advise(sharing, f"it is not listening on port {port}", "certmesh reload")
+        return _advise(sharing, f"it is not listening on port {port}", Command("certmesh reload"))
     return None
 
 
@@ -227,7 +251,7 @@ def _check_crl_url(sharing: SharingState) -> Finding | None:
         return None  # a separate web server serves it
     name = get_dns_name_shared_by_ca_nodes(sharing.authority) or "NAME"
     port = _get_port(sharing, shared.FEATURES["trust-page"]) or "PORT"
-    reissue = f"certmesh ca reissue --crl-url http://{name}:{port}"
+    reissue = Command(f"certmesh ca reissue --crl-url http://{name}:{port}")
     is_fixable_in_dns = not filter_ip_literals((host,)) and not any(
         host.partition(".")[0] == other.host for other in others
     )

@@ -6,6 +6,7 @@ from typing import Any
 import msgspec
 
 from broker.common.errors import CALockedError, SettingsError
+from broker.common.sentences import Command
 from broker.common.settings import loading, shared
 from broker.common.settings.advertised_addresses import split_host_and_port
 from broker.common.settings.probe_target import PORT_MAX
@@ -114,7 +115,7 @@ def _build_record(
     if not keys:
         raise CALockedError(
             f"cannot encrypt the settings: the CA key on {sharing.node.host} is locked",
-            hint="certmesh ca unlock",
+            hint=Command("certmesh ca unlock"),
         )
     return store.encrypt(name, content, keys[0], mesh_id, sharing.core.random_bytes)
 

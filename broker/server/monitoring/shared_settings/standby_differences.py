@@ -2,11 +2,13 @@
 
 from collections.abc import Iterator, Sequence
 
+from broker.common.sentences import Command, Wording
 from broker.common.settings import shared
 from broker.common.settings.notify_targets import OPTION_KEYS
 from broker.common.units import Millis
 from broker.server.monitoring.shared_settings import apply, feature_reports
 from broker.server.monitoring.shared_settings.state import SharingState
+from broker.wire.command_spans import pack
 from broker.wire.monitoring.problems import Action, Problem, ProblemCode, build_problem
 from broker.wire.monitoring.sharing import FailoverGap, FeatureReport
 
@@ -104,10 +106,10 @@ def compare(
         if gap := _find_override(feature, keys, standby, found):
             yield gap
         elif unshared := [key for key in keys if key in wanted.own]:
-            hint = f"on {primary}: certmesh config share"
+            hint = Command("certmesh config share", on=primary)
             yield _build_gap(feature.name, f"{unshared[0]} is set only on {primary}", hint)
         elif keys and not is_changing:
-            hint = f"on {standby}: certmesh status"
+            hint = Command("certmesh status", on=standby)
             yield _build_gap(feature.name, "it has not applied the shared settings", hint)
     yield from _iter_reported_problems(offered)
 
@@ -130,17 +132,17 @@ def _find_override(
         return None
     effect = "differs from the primary's" if found.is_on else "turns it off"
     unset = " ".join(found.own if feature.is_target else own)
-    hint = f"on {standby}: certmesh config unset {unset}"
+    hint = Command(f"certmesh config unset {unset}", on=standby)
     return _build_gap(feature.name, f"its own setting {own[0]} {effect}", hint)
 
 
 def _iter_reported_problems(offered: Reports) -> Iterator[FailoverGap]:
     for found in offered:
         if found.problem:
-            yield _build_gap(found.feature, found.problem, found.hint, found.cause)
+            yield _build_gap(found.feature, found.problem, found.marked_hint, found.cause)
 
 
-def _build_gap(name: str, reason: str, hint: str, cause: str | None = "") -> FailoverGap:
+def _build_gap(name: str, reason: str, hint: Wording, cause: str | None = "") -> FailoverGap:
     feature = shared.FEATURES.get(name)
     title = feature.title if feature else _OTHER_TITLES.get(name, name)
-    return FailoverGap(name, title, reason, hint, cause)
+    return FailoverGap(name, title, reason, cause=cause, **pack(hint=hint))

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from broker.common.errors import StorageError
+from broker.common.sentences import Wording
 from broker.common.text import TEXT_LENGTH_MAX
 from broker.common.units import Millis, UnixSeconds
 from broker.server.authority.keys import root_key
@@ -33,6 +34,7 @@ from broker.server.rules.policy.rules import get_example_domain
 from broker.wire import node as wire
 from broker.wire.certificates.inventory import HolderKind
 from broker.wire.cluster.failover import StandbyListEntry
+from broker.wire.command_spans import pack
 from broker.wire.ids import Service
 from broker.wire.monitoring.problems import Problem, ProblemCode, list_texts
 from broker.wire.processes.watchdog import SupervisedProcessEntry
@@ -50,7 +52,7 @@ class VolatileNodeState(NamedTuple):
     lagging: bool
     storage: str
     put_out: MembershipRejection
-    held: str
+    held: Wording
     held_copy: bool
 
 
@@ -69,7 +71,7 @@ def _get_current_node_view(status: StatusState, caller: Caller) -> wire.NodeView
         lagging=findings.get_replication_lag_if_over_limit(status) > 0,
         storage=status.core.storage.detail if status.core.storage is not None else "",
         put_out=status.node.get_membership_rejection(),
-        held=hold.text if hold else "",
+        held=hold.marked_text if hold else "",
         held_copy=twins.get_hold(status.failover) is not None,
     )
     return status.get_cached_node_view(volatile, lambda: _build_node_view(status, volatile))
@@ -109,7 +111,7 @@ def _build_node_view(status: StatusState, volatile: VolatileNodeState) -> wire.N
         storage=volatile.storage[:TEXT_LENGTH_MAX],
         put_out=volatile.put_out.detail,
         put_out_reason=volatile.put_out.reason,
-        held=volatile.held,
+        **pack(held=volatile.held),
         renew_at=get_renew_at_lifetime_fraction(status.renewal),
         rehearsal=status.paths.is_rehearsal,
         held_copy=volatile.held_copy,
@@ -182,7 +184,7 @@ def _build_status_view(
         deployments=health.deployments,
         scope=health.scope,
         problems=problems,
-        root_key_note=root_key.format_reminder(status.authority),
+        **pack(root_key_note=root_key.format_reminder(status.authority)),
         takeover=takeover.predict(status, standbys, now) if mesh is not None else None,
         unshared=feature_reports.list_unshared(status.sharing) if mesh is not None else (),
         backup_copies=copy_status.describe(status.backups, now)

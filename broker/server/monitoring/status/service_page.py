@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from broker.common.deploy import add_command, sites
 from broker.common.errors import NotFoundError
+from broker.common.sentences import Command
 from broker.common.settings.probe_target import list_server_names, parse_tls_probe_target
 from broker.common.text import TEXT_LENGTH_MAX
 from broker.server.engine.core.batch import Batch
@@ -44,7 +45,9 @@ def get_service(
     listed = list_deployments(roster, batch, caller, ListDeployments(request.host)).deployments
     entry = next((e for e in listed if (e.kind, e.name) == ("service", label)), None)
     if entry is None or node.membership is None:
-        raise NotFoundError(f"{request.host} reports no service {label}", hint="certmesh status")
+        raise NotFoundError(
+            f"{request.host} reports no service {label}", hint=Command("certmesh status")
+        )
     member = roster.ledger.member_by_host(request.host)
     member_id = member.member_id if member else node.membership.member_id
     report = node.deployments.find_report(member_id, label)

@@ -22,6 +22,7 @@ from broker.server.rules.failover_election.inputs import (
     LastPrimaryContact,
 )
 from broker.wire.cluster.failover import StandbyListEntry
+from broker.wire.command_spans import pack
 from broker.wire.monitoring.problems import HealthProblem, ProblemCode
 from broker.wire.node import Succession, TakeoverMode, TakeoverOutlook
 
@@ -99,10 +100,14 @@ def _explain_time(timing: ElectionTiming, offline: Sequence[str]) -> str:
 def _iter_obstacles(node: NodeState, lines: Sequence[StandbyListEntry]) -> Iterator[HealthProblem]:
     if node.election is not None and node.election.withheld:
         text = f"{node.host} is blocked from taking over: {node.election.withheld}"
-        yield HealthProblem(ProblemCode.STANDBY_BLOCKED, truncate(text, TEXT_LENGTH_MAX))
+        yield HealthProblem(
+            ProblemCode.STANDBY_BLOCKED, **pack(text=truncate(text, TEXT_LENGTH_MAX))
+        )
     for line in lines:
         if text := truncate(standby_text.describe_cut_off_members(line), TEXT_LENGTH_MAX):
-            yield HealthProblem(ProblemCode.STANDBY_MISSED_BY_MEMBERS, text, line.host)
+            yield HealthProblem(
+                ProblemCode.STANDBY_MISSED_BY_MEMBERS, subject=line.host, **pack(text=text)
+            )
 
 
 def _find_database_host(node: NodeState) -> str:

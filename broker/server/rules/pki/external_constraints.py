@@ -13,6 +13,7 @@ from broker.common.certfiles.ca_certificate import get_name_constraints
 from broker.common.certfiles.contents import format_subject
 from broker.common.certfiles.pem import split_concatenated_der
 from broker.common.certfiles.x509_fields import PARSE_ERRORS, load_third_party_certificate
+from broker.common.sentences import Command
 from broker.common.text import TEXT_LENGTH_MAX
 from broker.server.rules.pki.chain import (
     compute_key_identifier,
@@ -21,7 +22,7 @@ from broker.server.rules.pki.chain import (
 )
 from broker.server.rules.pki.profile import Network
 from broker.wire.hostname import is_dns_name
-from broker.wire.monitoring.problems import Problem, ProblemCode
+from broker.wire.monitoring.problems import Problem, ProblemCode, build_warning
 
 NAMES_LISTED_MAX = 8
 SUBJECT_LENGTH_MAX = 200
@@ -96,7 +97,7 @@ class ExternalChain:
             f"devices that trust only {self.name} will reject {certificates}, because its name "
             f"constraints do not cover {listed}{more} (docs/reference/ca.md)"
         )
-        return (Problem(ProblemCode.CROSS_SIGNATURE_NAMES_EXCLUDED, text[:TEXT_LENGTH_MAX]),)
+        return (build_warning(ProblemCode.CROSS_SIGNATURE_NAMES_EXCLUDED, text[:TEXT_LENGTH_MAX]),)
 
     def iter_warnings(
         self, allowed: Iterable[str], domain: str, issuing: bytes
@@ -112,7 +113,7 @@ class ExternalChain:
         affected = "some certificates" + ", including every host's own" * affects_members
         yield from self.describe_name_constraint_violations(allowed, affected)
         if len(self._served) > 1:
-            yield Problem(
+            yield build_warning(
                 ProblemCode.CROSS_SIGNATURE_ROOT_NEEDED,
                 "GnuTLS clients that trust only this mesh's own root reject the cross-signed "
                 f"chain: keep {self.name} on them (docs/reference/ca.md)",
@@ -123,11 +124,11 @@ class ExternalChain:
             and get_name_constraints(cert) != get_name_constraints(current)
             for cert in self._shortcuts
         ):
-            yield Problem(
+            yield build_warning(
                 ProblemCode.CROSS_SIGNATURE_OLD_CONSTRAINTS,
-                f"the cross-certificate from {self.name} still has the previous name constraints, "
-                "which Go and Mbed TLS clients read: certmesh ca install --root FILE "
-                "--root-key FILE",
+                t"the cross-certificate from {self.name} still has the previous name constraints, "
+                t"which Go and Mbed TLS clients read: "
+                t"{Command('certmesh ca install --root FILE --root-key FILE')}",
             )
 
 

@@ -28,9 +28,10 @@ from broker.common.certfiles.x509_fields import (
     load_third_party_certificate,
 )
 from broker.common.errors import FileRejectedError
+from broker.common.sentences import Command
 from broker.server.rules.pki.chain import STRICT_ERRORS, convert_to_utc_datetime
 from broker.server.rules.pki.csr import RSA_BITS_MIN
-from broker.wire.monitoring.problems import Problem, ProblemCode
+from broker.wire.monitoring.problems import Problem, ProblemCode, build_warning
 
 MESH_CA_DEPTH = 2
 """Number of CAs between an external root and a leaf: the mesh's root and its issuing CA."""
@@ -124,7 +125,7 @@ def list_tls_client_compatibility_warnings(
     text = (
         f"the old root's path length constraint is too small: {effect} (docs/recipes/other-cas.md)"
     )
-    return (Problem(ProblemCode.CROSS_SIGNATURE_PATH_LENGTH, text),)
+    return (build_warning(ProblemCode.CROSS_SIGNATURE_PATH_LENGTH, text),)
 
 
 def compute_remaining_path_length(chain: Sequence[x509.Certificate]) -> int | None:
@@ -162,7 +163,8 @@ def cross_sign_mesh_root(
         # Go and NSS compare issuer names byte by byte.
         raise FileRejectedError(
             f"cannot reproduce the encoding of the subject of {_format_subject(signer)}",
-            hint="sign with the old CA's own tools: use --request FILE, or certmesh ca request",
+            hint=t"sign with the old CA's own tools: use --request FILE, or "
+            t"{Command('certmesh ca request')}",
         )
     root, issuing = map(_parse_certificate, mesh)
     signing = _load_signing_key(key)
@@ -213,19 +215,19 @@ def validate_cross_certificate(
         names = ", ".join(map(format_subject, signed))
         raise FileRejectedError(
             f"the file contains no certificate for this mesh's root key, only {names}",
-            hint="sign this mesh's CSR; to create it, run: certmesh ca request",
+            hint=t"sign this mesh's CSR; to create it, run: {Command('certmesh ca request')}",
         )
     cross = max(candidates, key=lambda cert: cert.not_valid_after_utc)
     for problem in _find_cross_certificate_problems(cross, mesh_root, now):
         raise FileRejectedError(
             f"the cross-signed certificate {problem}",
-            hint="sign the CSR again with the command shown by: certmesh ca request",
+            hint=t"sign the CSR again with the command shown by: {Command('certmesh ca request')}",
         )
     *served, external_root = chain = _build_chain_to_root(cross, certificates)
     if not served:
         raise FileRejectedError(
             "the certificate for this mesh's root key is self-signed",
-            hint="sign the CSR with the command shown by: certmesh ca request",
+            hint=t"sign the CSR with the command shown by: {Command('certmesh ca request')}",
         )
     for cert in chain[1:]:
         _require_ca_can_sign_certificates(cert)
@@ -242,8 +244,8 @@ def validate_cross_certificate(
         raise FileRejectedError(
             f"{_format_subject(external_root)} allows {allowed} intermediate CAs, "
             f"but this mesh needs {needed}",
-            hint="create the mesh under this root, so that its CA subjects fit the "
-            "limit: certmesh init --root",
+            hint=t"create the mesh under this root, so that its CA subjects fit the limit: "
+            t"{Command('certmesh init --root')}",
         )
     return b"".join(cert.public_bytes(Encoding.DER) for cert in served), external_root.public_bytes(
         Encoding.DER

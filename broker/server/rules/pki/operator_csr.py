@@ -15,6 +15,7 @@ from broker.common.certfiles.ber import CONTEXT_0, Element, read_element
 from broker.common.certfiles.csr_fields import CSR_BYTES_MAX, CSRFields, read_csr_fields
 from broker.common.certfiles.x509_fields import PARSE_ERRORS
 from broker.common.errors import CSRRejectedError
+from broker.common.sentences import Command, Sentence
 from broker.server.rules.pki import csr
 from broker.server.rules.pki.chain import CHECK_ERRORS, encode_public_key_info
 from broker.wire.reasons import Reason
@@ -22,7 +23,9 @@ from broker.wire.reasons import Reason
 RSA_BITS_MAX = 16_384
 """OpenSSL's limit."""
 CURVE_BITS_MIN = 256
-NEW_KEY_HINT = "create a new CSR on the device, or generate the key here: certmesh device make"
+NEW_KEY_HINT = Sentence(
+    t"create a new CSR on the device, or generate the key here: {Command('certmesh device make')}"
+)
 
 _RSA = "1.2.840.113549.1.1.1"
 _RSA_PSS = "1.2.840.113549.1.1.10"

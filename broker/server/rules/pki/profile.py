@@ -17,6 +17,7 @@ from cryptography import x509
 
 from broker.common.certfiles.x509_fields import PARSE_ERRORS
 from broker.common.errors import CSRRejectedError, NameNotAllowedError
+from broker.common.sentences import Command, Sentence
 from broker.wire.certificates.guests import GuestUse
 from broker.wire.hostname import COMMON_NAME_LENGTH_MAX, SANS_MAX, is_dns_name
 
@@ -179,7 +180,11 @@ def _raise_if_problems(
     problems = [*name_problems, *other_problems]
     if name_problems:
         # A merge or restore can leave the policy wider than the issuing certificate.
-        hint = "if the policy allows it, run on the CA: certmesh ca reissue" if is_outside else ""
+        hint = (
+            Sentence(t"if the policy allows it, run {Command('certmesh ca reissue', on='the CA')}")
+            if is_outside
+            else ""
+        )
         raise NameNotAllowedError("; ".join(problems), hint=hint)
     if problems:
         raise CSRRejectedError("; ".join(problems))

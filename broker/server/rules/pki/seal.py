@@ -19,6 +19,7 @@ from typing import Annotated, override
 from msgspec import Meta
 
 from broker.common.errors import BadPassphraseError, LedgerDamagedError, NotFoundError
+from broker.common.sentences import Command
 from broker.server.rules.pki.authority import CreatedAuthority
 from broker.server.rules.pki.passphrase import list_variants
 from broker.server.rules.pki.recovery_kit import decrypt_with_recovery_kit
@@ -249,7 +250,7 @@ def unlock_ca_keys_with_slot_secret(
                 return _decrypt_keys(sealed, slot, wrapping_key)
     raise BadPassphraseError(
         f"the {_SECRET_DESCRIPTIONS.get(kind, kind)} does not unlock this CA",
-        hint="unlock with the passphrase: certmesh ca unlock",
+        hint=t"unlock with the passphrase: {Command('certmesh ca unlock')}",
     )
 
 
@@ -281,8 +282,8 @@ def decrypt_root_key(sealed: SealedKeys, passphrase: bytes) -> bytes:
     if not sealed.has_passphrase_root_key:
         raise NotFoundError(
             "this host does not hold the root key in a form that the passphrase opens",
-            hint="use the recovery kit with --kit-file PATH; to see where the key is: "
-            "certmesh ca show",
+            hint=t"use the recovery kit with --kit-file PATH; to see where the key is: "
+            t"{Command('certmesh ca show')}",
         )
     copies = [root for root in sealed.root_key_copies if root.is_passphrase_protected]
     for variant, root in product(list_variants(passphrase), copies):
@@ -313,7 +314,7 @@ def decrypt_root_key_with_recovery_kit(sealed: SealedKeys, secret: bytes) -> byt
                 return opened
     raise BadPassphraseError(
         "the recovery kit does not unlock this CA's root key",
-        hint="use the passphrase, or the current recovery kit: certmesh ca show",
+        hint=t"use the passphrase, or the current recovery kit: {Command('certmesh ca show')}",
     )
 
 
@@ -321,7 +322,7 @@ def _require_root_key_present(sealed: SealedKeys) -> None:
     if not sealed.root_key_copies:
         raise NotFoundError(
             "this host does not hold the root key in a form that this secret opens",
-            hint="to see where it is and what opens it: certmesh ca show",
+            hint=t"to see where it is and what opens it: {Command('certmesh ca show')}",
         )
 
 

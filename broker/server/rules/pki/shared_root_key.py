@@ -7,6 +7,7 @@ an audit export. Both layers are bound to the mesh and to the root.
 """
 
 from broker.common.errors import BadPassphraseError, LedgerDamagedError
+from broker.common.sentences import Command, Sentence, Wording
 from broker.server.rules.pki import recovery_kit, seal_format
 from broker.server.rules.pki.authority import compute_sha256_fingerprint
 from broker.server.rules.pki.chain import parse_der_certificate
@@ -69,7 +70,8 @@ def decrypt(copy: bytes, root: bytes, sealed: seal_format.SealedKeys, secret: by
     if root_key is None:
         raise LedgerDamagedError(
             "the journal's copy of the root key does not belong to this root",
-            hint="use the host that created the CA, or replace the CA: certmesh ca rollover start",
+            hint=t"use the host that created the CA, or replace the CA: "
+            t"{Command('certmesh ca rollover start')}",
         )
     return root_key
 
@@ -94,7 +96,9 @@ def unlock(sealed: seal_format.SealedKeys, secret: bytes) -> seal_format.Decrypt
         return unlock_ca_keys_with_recovery_secret(sealed, secret)
     except BadPassphraseError as error:
         kit_id = format_kit_id(recovery_kit.derive_recovery_public_key(secret))
-        hint = f"you gave kit {kit_id}; use the one that the CA has now: certmesh ca show"
+        hint: Wording = Sentence(
+            t"you gave kit {kit_id}; use the one that the CA has now: {Command('certmesh ca show')}"
+        )
         if not sealed.list_key_slots_of_kinds("recovery"):
             hint = "this host has no recovery slot, so use the passphrase"
         raise BadPassphraseError(error.detail, hint=hint) from None

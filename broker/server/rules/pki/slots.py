@@ -34,6 +34,7 @@ from broker.common.errors import (
     NameNotAllowedError,
     NotFoundError,
 )
+from broker.common.sentences import Command
 from broker.server.rules.pki.passphrase import normalize_passphrase
 from broker.server.rules.pki.seal import decrypt_root_key, unlock_ca_keys_with_passphrase
 from broker.server.rules.pki.seal_format import (
@@ -74,7 +75,7 @@ CODE_WINDOW = 1
 """Steps accepted on either side of the current one (RFC 6238 section 5.2)."""
 
 GUARD_PURPOSE = "slot guard"
-RESET_COMMAND = "certmesh ca slot add passphrase --kit"
+RESET_COMMAND = Command("certmesh ca slot add passphrase --kit")
 
 
 class PeerUnlockKeyShares(RedactedRepr, msgspec.Struct, frozen=True):
@@ -187,7 +188,9 @@ def remove_slot(sealed: SealedKeys, passphrase: bytes, slot_id: str) -> SealedKe
     """
     slot = sealed.find_slot(slot_id)
     if slot is None:
-        raise NotFoundError(f"slot {slot_id[:64]!r} does not exist", hint="certmesh ca slot list")
+        raise NotFoundError(
+            f"slot {slot_id[:64]!r} does not exist", hint=Command("certmesh ca slot list")
+        )
     others = [
         other for other in sealed.list_key_slots_of_kinds("passphrase") if other.slot_id != slot_id
     ]
@@ -195,7 +198,7 @@ def remove_slot(sealed: SealedKeys, passphrase: bytes, slot_id: str) -> SealedKe
         raise ConflictError(
             "cannot remove the last passphrase: losing a key file would then lock you out of "
             "the CA",
-            hint="add another one first: certmesh ca slot add passphrase",
+            hint=t"add another one first: {Command('certmesh ca slot add passphrase')}",
         )
     unlock_ca_keys_with_passphrase(sealed, passphrase, exclude_slot=slot_id)
     roots = sealed.root_key_copies
@@ -205,7 +208,7 @@ def remove_slot(sealed: SealedKeys, passphrase: bytes, slot_id: str) -> SealedKe
         if roots and not sealed.has_passphrase_root_key:
             raise ConflictError(
                 "cannot remove the recovery slot: only the recovery kit opens the root key",
-                hint="to replace the kit instead: certmesh ca slot add recovery",
+                hint=t"to replace the kit instead: {Command('certmesh ca slot add recovery')}",
             )
         roots = tuple(root for root in roots if root.slot_id != slot_id)
     slots = tuple(other for other in sealed.slots if other.slot_id != slot_id)
@@ -272,7 +275,7 @@ def _require_free_slot(sealed: SealedKeys) -> None:
     if len(sealed.slots) >= SLOTS_MAX:
         raise ConflictError(
             f"the CA already has the maximum of {len(sealed.slots)} slots",
-            hint="remove one first: certmesh ca slot list",
+            hint=t"remove one first: {Command('certmesh ca slot list')}",
         )
 
 
@@ -312,9 +315,9 @@ def _root_key_copies_after_removal(
         return remaining
     raise ConflictError(
         "this slot's passphrase is the only one that unlocks the root key",
-        hint="use that passphrase to add a new one, then remove the slot; if it is "
-        f"lost, use the recovery kit ({RESET_COMMAND}), or else create a new CA first: "
-        "certmesh ca rollover start",
+        hint=t"use that passphrase to add a new one, then remove the slot; if it is lost, use the "
+        t"recovery kit ({RESET_COMMAND}), or else create a new CA first: "
+        t"{Command('certmesh ca rollover start')}",
     )
 
 

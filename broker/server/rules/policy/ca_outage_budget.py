@@ -14,17 +14,18 @@ count, because it requires a CA.
 import shlex
 
 from broker.common import duration
+from broker.common.sentences import Command, Sentence, Wording
 from broker.common.units import UnixSeconds
 from broker.server.rules.policy import expired_grace
 from broker.server.rules.policy.renewal_schedule import PULL_DELAY_FRACTION
 from broker.wire.authority.policy import Policy
 from broker.wire.certificates.expiry_dates import CRL_PARTS
+from broker.wire.command_spans import pack
 from broker.wire.node import MemberListEntry, OutageToleranceView
 
 LIFETIME_S_MAX = 366 * 86_400
 ADVICE_LENGTH_MAX = 1024
 REASON_LENGTH_MAX = 400
-POLICY_SET_COMMAND = "certmesh ca policy set"
 
 
 def compute_survivable_ca_outage_s(policy: Policy) -> int:
@@ -41,7 +42,7 @@ def _compute_outage_tolerance_s(lifetime_s: int, renew_at: float) -> int:
     return int(lifetime_s * max(0.0, 1 - renew_at - PULL_DELAY_FRACTION))
 
 
-def suggest_settings(policy: Policy) -> str:
+def suggest_settings(policy: Policy) -> Wording:
     """Suggest settings with which members survive the CA outage that the policy requires.
 
     Returns "" if that outage budget is already met. Each suggested value is rounded conservatively
@@ -53,12 +54,11 @@ def suggest_settings(policy: Policy) -> str:
         return ""
     first, *others = _suggest_for_budget(policy)
     alternatives = f" (or {', or '.join(others)})" if others else ""
-    return (
-        f"a host that renews on time keeps working for only "
-        f"{duration.format_duration_floor(plan_s)} "
-        f"without a CA, but outage_budget is {duration.format_duration_floor(budget_s)}: "
-        f"{POLICY_SET_COMMAND} "
-        f"{first}{alternatives}"
+    return Sentence(
+        t"a host that renews on time keeps working for only "
+        t"{duration.format_duration_floor(plan_s)} without a CA, but outage_budget is "
+        t"{duration.format_duration_floor(budget_s)}: "
+        t"{Command(f'certmesh ca policy set {first}')}{alternatives}"
     )
 
 
@@ -104,9 +104,11 @@ def assess_outage_tolerance(
     budget_s = policy.outage_budget_s
     until = weakest.survives_until if weakest is not None else None
     if weakest is None or until is None:
-        return OutageToleranceView(budget_s, plan_s, met=False, advice=suggest_settings(policy))
+        return OutageToleranceView(
+            budget_s, plan_s, met=False, **pack(advice=suggest_settings(policy))
+        )
     met = until - now >= budget_s
-    advice = suggest_settings(policy)
+    advice: Wording = suggest_settings(policy)
     if not advice and timer_s and timer_plan_s < budget_s:
         advice = (
             f"a timer member that runs every "
@@ -114,7 +116,9 @@ def assess_outage_tolerance(
             "the outage budget: choose a shorter --every on the hosts shown as timer"
         )
     if not advice and not met and ca_not_after is not None and ca_not_after < now + budget_s:
-        advice = "the intermediate CA expires within the outage budget: certmesh ca renew"
+        advice = Sentence(
+            t"the intermediate CA expires within the outage budget: {Command('certmesh ca renew')}"
+        )
     elif not advice and not met:
         advice = _suggest_fix_for_first_expiring_member(policy, weakest, now)
     return OutageToleranceView(
@@ -124,62 +128,78 @@ def assess_outage_tolerance(
         weakest=weakest.host,
         survives_until=until,
         short_members=0 if met else max(1, short_members),
-        advice=advice[:ADVICE_LENGTH_MAX],
+        **pack(advice=Sentence(advice).cut(ADVICE_LENGTH_MAX)),
         ends_first=weakest.ends_first,
     )
 
 
-def suggest_fix_for_service(policy: Policy, label: str, host: str, lifetime_s: int) -> str:
+def suggest_fix_for_service(policy: Policy, label: str, host: str, lifetime_s: int) -> Wording:
     """Say how a service that misses the outage budget can meet it. `lifetime_s` is 0 if unknown."""
     planned_s = _compute_outage_tolerance_s(lifetime_s, policy.renew_at)
     if not lifetime_s or planned_s >= policy.outage_budget_s:
-        return f"certmesh cert renew {shlex.quote(label)}, on {host}"
-    return (
-        f"its certificates last only {duration.format_duration_floor(lifetime_s)}; run "
-        f"certmesh cert grant {shlex.quote(label)}@{host} with a longer --lifetime, or run "
-        f"{POLICY_SET_COMMAND} outage_budget={duration.format_duration_floor(planned_s)}"
+        return Command(f"certmesh cert renew {shlex.quote(label)}", on=host, host_last=True)
+    budget = duration.format_duration_floor(planned_s)
+    return Sentence(
+        t"its certificates last only {duration.format_duration_floor(lifetime_s)}; run "
+        t"{Command(f'certmesh cert grant {shlex.quote(label)}@{host}')} with a longer --lifetime, "
+        t"or run {Command(f'certmesh ca policy set outage_budget={budget}')}"
     )
 
 
 def _suggest_fix_for_first_expiring_member(
     policy: Policy, member: MemberListEntry, now: UnixSeconds
-) -> str:
+) -> Wording:
     """Explain why the member that expires first misses the outage budget, and how to fix that."""
     host = member.host
     if member.ends_first in CRL_PARTS:
-        return (
-            f"{host} is not receiving new CRLs, and its services will reject all certificates "
-            f"when its current CRL expires: certmesh doctor, on {host}"
+        return Sentence(
+            t"{host} is not receiving new CRLs, and its services will reject all certificates "
+            t"when its current CRL expires: {Command('certmesh doctor', on=host, host_last=True)}"
         )
     if member.delivery == "expired":
-        return (
-            f"the certificate of {host} has expired: "
-            f"{_suggest_fix_for_expired_member(policy, member, now)}"
+        return Sentence(
+            t"the certificate of {host} has expired: "
+            t"{_suggest_fix_for_expired_member(policy, member, now)}"
         )
     if member.delivery == "away":
-        return (
-            f"{host} is offline: start it so that it renews; or, if it is permanently offline, "
-            f"run: certmesh host revoke {host}"
+        return Sentence(
+            t"{host} is offline: start it so that it renews; or, if it is permanently offline, "
+            t"run: {Command(f'certmesh host revoke {host}')}"
         )
     if member.delivery in {"stale", "failed"}:
         reason = f" ({member.served_detail[:REASON_LENGTH_MAX]})" if member.served_detail else ""
-        return f"{host} serves an old certificate{reason}: certmesh hook log, on {host}"
+        return Sentence(
+            t"{host} serves an old certificate{reason}: "
+            t"{Command('certmesh hook log', on=host, host_last=True)}"
+        )
     if member.last_error:
         reason = member.last_error[:REASON_LENGTH_MAX]
-        return f"renewal of {host} is failing ({reason}): certmesh cert renew, on {host}"
-    return f"the certificate of {host} expires too soon: certmesh cert renew, on {host}"
+        return Sentence(
+            t"renewal of {host} is failing ({reason}): "
+            t"{Command('certmesh cert renew', on=host, host_last=True)}"
+        )
+    return Sentence(
+        t"the certificate of {host} expires too soon: "
+        t"{Command('certmesh cert renew', on=host, host_last=True)}"
+    )
 
 
 def _suggest_fix_for_expired_member(
     policy: Policy, member: MemberListEntry, now: UnixSeconds
-) -> str:
+) -> Wording:
     host = member.host
     until = member.survives_until
     if until is not None and expired_grace.covers(policy, now - until):
-        return f"start the host, which can still renew; or run: certmesh host revoke {host}"
+        return Sentence(
+            t"start the host, which can still renew; or run: "
+            t"{Command(f'certmesh host revoke {host}')}"
+        )
     if until is not None and (command := expired_grace.suggest_command(policy, now - until)):
-        return f"{command}, then start the host; or run: certmesh host revoke {host}"
-    return (
-        f"certmesh invite create {host} --rejoin; then on that host: certmesh join; or run: "
-        f"certmesh host revoke {host}"
+        return Sentence(
+            t"{command}, then start the host; or run: {Command(f'certmesh host revoke {host}')}"
+        )
+    return Sentence(
+        t"{Command(f'certmesh invite create {host} --rejoin')}; then "
+        t"{Command('certmesh join', on='that host')}; or run: "
+        t"{Command(f'certmesh host revoke {host}')}"
     )

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Sequence
 from functools import cache
 
 from broker.common.errors import NameNotAllowedError
+from broker.common.sentences import Command
 from broker.wire import hostname
 from broker.wire.reasons import Reason
 
@@ -77,7 +78,8 @@ def check_mesh_name_is_dns_label(text: str) -> None:
         ].strip("-")
         raise NameNotAllowedError(
             f"invalid mesh name {text!r}: it must be a DNS label, like 'home' in nas.home.internal",
-            hint=f"use letters, digits and hyphens: certmesh init {suggestion or 'home'}",
+            hint=t"use letters, digits and hyphens: "
+            t"{Command(f'certmesh init {suggestion or "home"}')}",
         )
 
 

@@ -15,6 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from broker.common import duration
+from broker.common.sentences import Command, Sentence, Wording
 from broker.common.units import (
     BACKDATE_S,
     Millis,
@@ -155,7 +156,7 @@ def count_attempts_before_expiry(policy: Policy, attempt_every_ms: int) -> int:
     return 1 + max(0, reserve_ms - 1) // max(1, every_ms)
 
 
-def suggest_fix_for_few_attempts(policy: Policy, attempt_every_ms: int) -> str:
+def suggest_fix_for_few_attempts(policy: Policy, attempt_every_ms: int) -> Wording:
     """Suggest settings if the policy leaves too few renewal attempts; otherwise return "".
 
     Each suggested value is sufficient on its own.
@@ -166,10 +167,10 @@ def suggest_fix_for_few_attempts(policy: Policy, attempt_every_ms: int) -> str:
     count_text = f"{attempts} attempts" if attempts > 1 else "one attempt"
     suggestions = _suggest_settings_for_more_retries(policy, attempt_every_ms)
     settings = " (or ".join(suggestions) + ")" * (len(suggestions) - 1)
-    return (
-        f"leaf_lifetime {duration.format_duration_floor(policy.leaf_lifetime_s)} with renew_at "
-        f"{policy.renew_at:g} leaves time for only {count_text} to renew, but at least "
-        f"{ATTEMPTS_MIN} are recommended: certmesh ca policy set {settings}"
+    return Sentence(
+        t"leaf_lifetime {duration.format_duration_floor(policy.leaf_lifetime_s)} with renew_at "
+        t"{policy.renew_at:g} leaves time for only {count_text} to renew, but at least "
+        t"{ATTEMPTS_MIN} are recommended: {Command(f'certmesh ca policy set {settings}')}"
     )
 
 

@@ -15,6 +15,7 @@ from collections.abc import Iterable, Sequence
 import msgspec
 from msgspec.structs import asdict, replace
 
+from broker.common import sentences
 from broker.common.display.example_domain import choose_example_domain
 from broker.common.duration import format_duration_floor
 from broker.common.errors import (
@@ -23,6 +24,7 @@ from broker.common.errors import (
     NameNotAllowedError,
     PolicyRefusedError,
 )
+from broker.common.sentences import Command, Sentence, Wording
 from broker.common.text import abbreviate_list
 from broker.common.units import UnixSeconds
 from broker.server.rules.policy import ca_outage_budget
@@ -39,7 +41,7 @@ from broker.wire import hostname
 from broker.wire.authority.policy import PATTERNS_MAX, Policy, PolicyPatch, normalize_crl_url
 from broker.wire.authority.profiles import INITIAL_GRACE_S, PROFILES
 from broker.wire.hosts.approval import WITHIN_POLICY_NOTE
-from broker.wire.monitoring.problems import Problem, ProblemCode
+from broker.wire.monitoring.problems import Problem, ProblemCode, build_warning
 from broker.wire.reasons import Reason
 
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
@@ -48,7 +50,10 @@ NAMES_LISTED_MAX = 8
 DOMAINS_LENGTH_MAX = 2048
 """The name constraints are sent in every TLS handshake, also to devices with little memory."""
 NOTE_LENGTH_MAX = 1024
-REISSUE_REMEDY = "see certmesh ca policy show; to permit it, run on the CA: certmesh ca reissue"
+REISSUE_REMEDY = Sentence(
+    t"see {Command('certmesh ca policy show')}; to permit it, run "
+    t"{Command('certmesh ca reissue', on='the CA')}"
+)
 """The length limit of `Text`; a longer note would invalidate its journal row."""
 WILDCARD_PREFIX = "*."
 PRIVATE_DOMAINS = (
@@ -93,7 +98,7 @@ def find_disallowed_sans(policy: Policy, domain: str, sans: Iterable[str]) -> tu
 
 
 def require_sans_allowed(
-    policy: Policy, domain: str, sans: Iterable[str], *, remedy: str = REISSUE_REMEDY
+    policy: Policy, domain: str, sans: Iterable[str], *, remedy: Wording = REISSUE_REMEDY
 ) -> None:
     """Reject SANs that `policy` does not allow, or more than fit in one certificate.
 
@@ -140,16 +145,16 @@ def _describe_forbidden_character(san: str) -> str:
 
 
 def _advise_on_disallowed_sans(
-    policy: Policy, domain: str, sans: Sequence[str], remedy: str
-) -> str:
+    policy: Policy, domain: str, sans: Sequence[str], remedy: Wording
+) -> Wording:
     """Return how to get valid names that the policy does not allow."""
-    advice = []
+    advice: list[Wording] = []
     domains = []
     networks = []
     for san in sans[:NAMES_LISTED_MAX]:
         base = san.removeprefix(WILDCARD_PREFIX)
         if base != san and (not policy.wildcards or base == domain or not _is_dotted_name(base)):
-            advice.append(f"wildcards {_describe_wildcard_rule(policy, domain)}")
+            advice.append(Sentence(t"wildcards {_describe_wildcard_rule(policy, domain)}"))
         if is_permitted_san(base, names=policy.names, networks=policy.networks):
             continue
         if _is_dotted_name(base):
@@ -162,8 +167,8 @@ def _advise_on_disallowed_sans(
             networks.append(_suggest_network_to_allow(san))
     if domains or networks:
         options = format_domain_and_network_options(domains, networks)
-        advice.append(f"{remedy} {options}")
-    return "; ".join(dict.fromkeys(advice))[:NOTE_LENGTH_MAX]
+        advice.append(Sentence(t"{remedy} {options}"))
+    return sentences.join("; ", dict.fromkeys(advice)).cut(NOTE_LENGTH_MAX)
 
 
 def _is_dotted_name(text: str) -> bool:
@@ -240,7 +245,7 @@ def require_unexpired_issuer(not_after: int, now: UnixSeconds) -> None:
     if not_after <= now:
         raise CSRRejectedError(
             "cannot issue certificates: this mesh's intermediate CA has expired",
-            hint="certmesh ca renew",
+            hint=Command("certmesh ca renew"),
         )
 
 
@@ -308,8 +313,8 @@ def check_host_domain(policy: Policy, mesh_domain: str) -> None:
     if domain and not _is_within_permitted_domains(domain, allowed):
         raise PolicyRefusedError(
             f"the host domain {domain} is not among the policy's names",
-            hint=f"to permit it: certmesh ca reissue --domain {domain}; to have no host domain: "
-            "certmesh ca policy set host_domain=-",
+            hint=t"to permit it: {Command(f'certmesh ca reissue --domain {domain}')}; to have no "
+            t"host domain: {Command('certmesh ca policy set host_domain=-')}",
         )
 
 
@@ -363,8 +368,8 @@ def check_within_constraints(policy: Policy, bounds: IssuerPolicyLimits) -> None
         raise PolicyRefusedError(
             "not permitted by the intermediate CA's name constraints: "
             + _format_names(names + networks),
-            hint="to permit it: certmesh ca reissue "
-            + format_domain_and_network_options(names, networks),
+            hint="to permit it: "
+            + Command(f"certmesh ca reissue {format_domain_and_network_options(names, networks)}"),
             names=names + networks,
         )
 
@@ -377,40 +382,41 @@ def list_risky_policy_warnings(
     names, networks = find_names_outside_constraints(policy, bounds)
     if names or networks:
         warnings.append(
-            Problem(
+            build_warning(
                 ProblemCode.POLICY_NAMES_NOT_PERMITTED,
-                f"the intermediate CA does not permit {_format_names(names + networks)}, which "
-                "the policy allows: certmesh ca reissue",
+                t"the intermediate CA does not permit {_format_names(names + networks)}, which "
+                t"the policy allows: {Command('certmesh ca reissue')}",
             )
         )
     if policy.crl_url != bounds.crl_url:
         warnings.append(
-            Problem(
+            build_warning(
                 ProblemCode.POLICY_CRL_URL_MISSING,
-                "the intermediate CA does not have this crl_url, which matters to clients that "
-                "check the whole chain, such as Java: certmesh ca reissue",
+                t"the intermediate CA does not have this crl_url, which matters to clients that "
+                t"check the whole chain, such as Java: {Command('certmesh ca reissue')}",
             )
         )
     if advice := ca_outage_budget.suggest_settings(policy):
-        warnings.append(Problem(ProblemCode.OUTAGE_AT_RISK, advice))
+        warnings.append(build_warning(ProblemCode.OUTAGE_AT_RISK, advice))
     if now + policy.leaf_lifetime_s > bounds.not_after:
         left_s = max(0, bounds.not_after - now)
         warnings.append(
-            Problem(
+            build_warning(
                 ProblemCode.CA_EXPIRING,
-                f"the intermediate CA expires in {format_duration_floor(left_s)}, so new "
-                "certificates get less than leaf_lifetime "
-                f"({format_duration_floor(policy.leaf_lifetime_s)}): certmesh ca renew",
+                t"the intermediate CA expires in {format_duration_floor(left_s)}, so new "
+                t"certificates get less than leaf_lifetime "
+                t"({format_duration_floor(policy.leaf_lifetime_s)}): "
+                t"{Command('certmesh ca renew')}",
             )
         )
     if policy.expired_grace_s > max(policy.leaf_lifetime_s, INITIAL_GRACE_S[policy.profile]):
         warnings.append(
-            Problem(
+            build_warning(
                 ProblemCode.POLICY_LONG_GRACE,
-                "expired_grace lets the key on a lost disk renew for "
-                f"{format_duration_floor(policy.expired_grace_s)} after its certificate expires, "
-                "which is longer than the certificate's lifetime: revoke hosts that are gone "
-                "(certmesh host revoke)",
+                t"expired_grace lets the key on a lost disk renew for "
+                t"{format_duration_floor(policy.expired_grace_s)} after its certificate expires, "
+                t"which is longer than the certificate's lifetime: revoke hosts that are gone "
+                t"({Command('certmesh host revoke')})",
             )
         )
     return tuple(warnings)
@@ -426,9 +432,9 @@ def _is_san_allowed(policy: Policy, domain: str, san: str) -> bool:
     return is_permitted_san(base, names=policy.names, networks=())
 
 
-def _describe_wildcard_rule(policy: Policy, domain: str) -> str:
+def _describe_wildcard_rule(policy: Policy, domain: str) -> Wording:
     if not policy.wildcards:
-        return "are disabled (certmesh ca policy set wildcards=yes)"
+        return Sentence(t"are disabled ({Command('certmesh ca policy set wildcards=yes')})")
     return (
         f"match one label, need a domain with at least two labels, and are not allowed for {domain}"
     )

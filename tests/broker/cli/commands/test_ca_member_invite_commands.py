@@ -194,7 +194,8 @@ def test_reachability_warnings_flag_closed_nonlocal_and_loopback_addresses() -> 
     with socket.create_server(("127.0.0.2", 0)) as listener:
         address = f"127.0.0.2:{listener.getsockname()[1]}"
         assert list(iter_reachability_warnings([address])) == []
-    assert list(iter_reachability_warnings([address, "192.0.2.77:7642", "127.0.0.1:7642"])) == [
+    warnings = iter_reachability_warnings([address, "192.0.2.77:7642", "127.0.0.1:7642"])
+    assert list(map(str, warnings)) == [
         f"nothing is listening on {address}: certmesh doctor",
         "192.0.2.77 is not a local address; a router must forward port 7642 to this machine",
         "127.0.0.1 is a loopback address; set a reachable one in node.addresses",

@@ -100,7 +100,7 @@ def test_unused_renewal_leaves_the_expiry_warning(desk):
     assert get(link.url + "phone.p12", "HEAD").ok
     desk.close(link)
     (overdue,) = find_overdue_guests(desk.broker.subsystems.node, later)
-    assert "--link" in overdue.command
+    assert "--link" in overdue.command.text
     get(desk.open(lifetime_s=700 * DAY_S).url + "phone.p12")
     assert desk.list_states() == ["active", "superseded"]
     assert find_overdue_guests(desk.broker.subsystems.node, later) == ()
@@ -144,7 +144,9 @@ def test_dashboard_certificate_is_renewed_only_by_a_new_grant(desk):
     with pytest.raises(ConflictError) as refusal:
         desk.open()
     (overdue,) = find_overdue_guests(desk.broker.subsystems.node, wall_clock_s() + 350 * DAY_S)
-    assert refusal.value.hint == overdue.command == "certmesh dashboard grant phone -o FILE.p12"
+    assert (
+        refusal.value.hint == overdue.command.text == "certmesh dashboard grant phone -o FILE.p12"
+    )
 
 
 def test_link_says_whether_there_is_an_earlier_certificate(desk):

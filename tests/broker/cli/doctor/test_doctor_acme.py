@@ -21,7 +21,7 @@ KEY_HOLDER_ADDRESSES = {"atlas": ("192.168.1.10", "fd12::10"), "birch": ("192.16
 def find_dns_record_problems(*addresses: str) -> list[tuple[str, str]]:
     """Return (detail, hint) for each problem with a name that resolves to these addresses."""
     return [
-        (detail, hint.partition(";")[0])
+        (detail, str(hint).partition(";")[0])
         for detail, hint, _ in compare_dns_records(NAME, frozenset(addresses), KEY_HOLDER_ADDRESSES)
     ]
 

@@ -114,7 +114,7 @@ def test_expiring_ca_hint_suggests_renewal_only_if_the_root_expires_later(
         root_key_host="nas",
     )
     [result] = authority.build_expiry_findings(found, NOW)
-    assert result.hint == f"certmesh {words}"
+    assert str(result.hint) == f"certmesh {words}"
 
 
 def test_certificate_check_describes_each_validity_phase() -> None:
@@ -255,7 +255,7 @@ def test_addresses_conflict_only_if_bind_addresses_overlap(
 def test_host_name_mismatch_suggests_rename_for_members_only() -> None:
     member = status(node=node(role="member", host="nas"))
     (found,) = failover.evaluate_host_name_mismatch(member, "birch")
-    assert (found.state, found.hint.endswith("host rename nas birch")) == ("skip", True)
+    assert (found.state, str(found.hint).endswith("host rename nas birch")) == ("skip", True)
     assert not list(failover.evaluate_host_name_mismatch(member, "nas"))
     assert not list(failover.evaluate_host_name_mismatch(member, "localhost"))
     assert not list(
@@ -289,7 +289,7 @@ def test_unreachable_ca_key_holder_is_reported_on_both_member_and_primary() -> N
     (found,) = failover.evaluate_standby_readiness(
         status(standbys=(sample_primary_entry(), ready)), "nominate"
     )
-    assert (found.state, found.hint) == ("warn", "on pi: certmesh doctor")
+    assert (found.state, str(found.hint)) == ("warn", "on pi: certmesh doctor")
     assert "pi cannot reach nas" in found.detail
 
 
@@ -302,7 +302,7 @@ def test_membership_check_fails_for_revoked_node() -> None:
         "fail",
         "this host is rejected by the mesh: dune was revoked",
     )
-    assert found.hint.endswith("on this host: certmesh join --again INVITE")
+    assert str(found.hint).endswith("on this host: certmesh join --again INVITE")
 
 
 def test_discovery_check_warns_only_if_expected_peer_is_not_found() -> None:
@@ -334,8 +334,8 @@ def test_site_without_a_verdict_gets_the_firewall_rule_for_a_bridge(monkeypatch,
         "for net in 172.17.0.0/16 172.18.0.0/16; do "
         "sudo ufw allow from $net to 172.17.0.1 port 7649 proto tcp; done"
     )
-    assert shut.hint.endswith(rule) == address.startswith("172.")
-    assert "ufw" not in other.hint
+    assert str(shut.hint).endswith(rule) == address.startswith("172.")
+    assert "ufw" not in str(other.hint)
 
 
 @pytest.mark.parametrize("has", ["none", "shut"])
@@ -344,5 +344,5 @@ def test_advice_for_a_site_depends_on_who_wrote_it(has):
     written, other = revocation.evaluate_crl_probes(
         CRLProbeReport(7, sites=sites), (), edit_commands={"tcp://a:1": "cert edit a"}
     )
-    assert written.hint.endswith("cert edit a")
-    assert "--managed" in other.hint
+    assert str(written.hint).endswith("cert edit a")
+    assert "--managed" in str(other.hint)

@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from broker.cli.node.primary_change_messages import print_other_node_is_primary_note
+from broker.common.sentences import Sentence
 from broker.wire.cluster.failover import StandbyListView
 from broker.wire.ids import Service
 from tests.support.mesh.failover_helpers import MakeMesh
@@ -13,11 +14,11 @@ from tests.support.mesh.in_process_mesh import InProcessNode
 
 
 def list_notes(node: InProcessNode) -> list[str]:
-    notes: list[str] = []
+    notes = []
     ctx: Any = SimpleNamespace(screen=SimpleNamespace(print_note=notes.append), format_command=str)
     api: Any = SimpleNamespace(call=lambda ask: node.ask(Service.CONSOLE, ask, StandbyListView))
     print_other_node_is_primary_note(ctx, api)
-    return notes
+    return [Sentence(note).text for note in notes]
 
 
 @pytest.mark.long

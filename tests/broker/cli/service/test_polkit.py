@@ -27,6 +27,7 @@ from broker.common.errors import ConflictError
 from broker.common.host import distro, sshd
 from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.paths import Paths
+from broker.common.sentences import Command
 from broker.common.settings.sections import Settings
 from broker.common.settings.users import UserAccountSettings
 from tests.support.cli.cli_runner import Certmesh
@@ -124,9 +125,10 @@ def test_old_polkit_gets_no_advice_that_cannot_help(polkit_rules_dir, monkeypatc
     polkit_rules_dir.rmdir()
     (polkit_rules_dir.parent / "localauthority").mkdir()
     monkeypatch.setattr(polkit, "is_denied", lambda _grant: True)
-    ctx, hook = Mock(home=tmp_path), Mock(command=("systemctl", "reload", "nginx"))
+    ctx = Mock(home=tmp_path, format_command=Command)
+    hook = Mock(command=("systemctl", "reload", "nginx"))
     hook.name = "web"
-    assert "path unit" in hook_problems.find_missing_permission(ctx, ctx.settings, hook).hint
+    assert "path unit" in str(hook_problems.find_missing_permission(ctx, ctx.settings, hook).hint)
     found = Mock(endpoints=[None], daemon=Mock(unit="ssh.service"))
     for greeting, warnings in ((b"SSH-2.0-OpenSSH_8.4p1", 0), (b"SSH-2.0-OpenSSH_10.0p2", 1)):
         monkeypatch.setattr(sshd, "read_greeting", Mock(return_value=greeting))

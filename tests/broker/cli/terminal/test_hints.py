@@ -1,5 +1,6 @@
 """A printed command works when the user who saw it pastes it."""
 
+import json
 import os
 import re
 import shlex
@@ -8,6 +9,8 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
+from hypothesis import example, given
+from hypothesis import strategies as st
 
 from broker.cli.root_command import COMMANDS, root
 from broker.cli.terminal import shell
@@ -15,13 +18,19 @@ from broker.common.display import hints
 from broker.common.display.rejoin_hint import format_rejoin_hint
 from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.paths import Paths
+from broker.common.sentences import Command, Sentence, on_host
 from broker.server.holders.renewal_scheduling.local_retry import REJOIN_HINT
 from broker.wire import released_wording
-from tests.support import suggested_commands
+from broker.wire.released_wording import read_commands
 from tests.support.cli.cli_runner import Certmesh
+from tests.support.cli.fake_console import FakeConsole
 from tests.support.mesh.in_process_broker import InProcessBroker
 
 SHELL = hints.Shell("sudo ", "--home /ca ", "atlas")
+
+
+def adapt_stored(text: str) -> str:
+    return hints.adapt(read_commands(text), SHELL).text
 
 
 @pytest.fixture
@@ -29,8 +38,10 @@ def under_sudo(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shell, "detect", lambda: hints.Shell("sudo "))
 
 
-def test_every_command_is_recognized() -> None:
-    assert set(hints.COMMAND_NAMES.split("|")) == {*COMMANDS, "member", "guest"} - {"demo"}
+def test_every_command_is_recognized_in_stored_text() -> None:
+    assert set(released_wording.COMMAND_NAMES.split("|")) == {*COMMANDS, "member", "guest"} - {
+        "demo"
+    }
 
 
 @pytest.mark.parametrize(
@@ -56,73 +67,63 @@ def test_every_command_is_recognized() -> None:
         ("no host is named 'my certmesh ca'", ""),
     ],
 )
-def test_adapt(text: str, expected: str) -> None:
-    adapted = hints.adapt(text, SHELL)
+def test_stored_or_older_text_is_adapted(text: str, expected: str) -> None:
+    adapted = adapt_stored(text)
     assert adapted == (expected or text)
-    assert hints.adapt(adapted, SHELL) == adapted
+    assert adapt_stored(adapted) == adapted
 
 
-NOT_FOR_THE_READERS_SHELL = {
-    "Description=certmesh sync",
-    "Check it with: certmesh acme show.",  # a script for a device prints it
-    "run 'certmesh up'",  # the package's scripts print these two
-    "run 'certmesh ca unlock'",
-}
-"""The phrases in which the name of a command follows `certmesh`, and must stay as it is."""
+@pytest.mark.parametrize(
+    ("sentence", "expected"),
+    [
+        (Command("certmesh up"), "sudo certmesh --home /ca up"),
+        (Command("certmesh up", on="atlas"), "on atlas: sudo certmesh --home /ca up"),
+        (Command("certmesh up", on="nas"), "on nas: sudo certmesh up"),
+        (Command("certmesh up", on="nas", host_last=True), "on nas: sudo certmesh up"),
+        (Command("certmesh up", on="atlas", host_last=True), "sudo certmesh --home /ca up"),
+        (
+            on_host("nas", Command("certmesh up", on="this host")),
+            "on nas: on this host: sudo certmesh up",
+        ),
+        (Command("sudo systemctl start nginx"), "sudo systemctl start nginx"),
+    ],
+)
+def test_marked_command_is_adapted_for_its_host(sentence: Sentence, expected: str) -> None:
+    assert hints.adapt(sentence, SHELL).text == expected
+
+
+@given(st.text(), st.text())
+@example("on nas: see the ", " there")
+@example("'", "', on nas")
+def test_no_prose_changes_how_a_command_is_adapted(before: str, after: str) -> None:
+    adapted = hints.adapt(Sentence(t"{before}{Command('certmesh up')}{after}"), SHELL)
+    assert adapted.text == f"{before}sudo certmesh --home /ca up{after}"
 
 
 @pytest.mark.long
-def test_every_command_in_the_source_is_found_and_no_prose_is() -> None:
-    names = "|".join(set(COMMANDS) - {"demo"})
-    mention = re.compile(rf"(?<![/\w])certmesh (?=--home |--node |(?:{names})(?![\w-]))")
-    lines = list(suggested_commands.find_lines_that_mention_certmesh())
-    assert len(lines) > 500, "the search is broken"
-    seen = set()
-    for location, line in lines:
-        prose = {phrase for phrase in NOT_FOR_THE_READERS_SHELL if phrase in line}
-        seen |= prose
-        expected = [] if prose else [found.end() for found in mention.finditer(line)]
-        commands = [one for one in hints.find_commands(line) if one.program == "certmesh"]
-        assert [one.arguments_start for one in commands] == expected, (location, line)
-        adapted = hints.adapt(line, SHELL)
-        assert adapted.count("sudo certmesh") >= len(commands), (location, line)
-        assert commands or adapted == line, (location, line)
-    assert seen == NOT_FOR_THE_READERS_SHELL
+@pytest.mark.usefixtures("under_sudo", "real_broker")
+def test_users_text_that_looks_like_a_command_is_printed_as_it_is(certmesh: Certmesh) -> None:
+    certmesh("device", "invite", "tv", "--name", "tv.home.arpa")
+    certmesh("device", "revoke", "tv", "--yes", "--reason", "found by: certmesh status")
+    assert "found by: certmesh status" in certmesh("device", "show", "tv").out
 
 
-@pytest.mark.long
-def test_no_command_in_the_source_depends_on_the_prose_around_it(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    lines = list(suggested_commands.find_lines_that_mention_certmesh())
-    with_prose = [hints.find_commands(line) for _, line in lines]
-    assert sum(one.host is not None for found in with_prose for one in found) > 100
-
-    monkeypatch.setattr(released_wording, "infer_command_host", lambda _before, _after: None)
-    monkeypatch.setattr(released_wording, "ends_with_article", lambda _before: False)
-    dependent = [
-        f"{location} | {line}"
-        for (location, line), found in zip(lines, with_prose, strict=True)
-        if hints.find_commands(line) != found
-    ]
-    assert not dependent, "\n".join(["write `on HOST: COMMAND` or `COMMAND, on HOST`", *dependent])
-
-
-def test_command_has_its_arguments_and_its_host() -> None:
+def test_stored_command_has_its_line_and_its_host() -> None:
     text = "run `certmesh ps`; on nas: sudo rm /a; certmesh up, on pi; certmesh doctor there"
-    assert [(one.program, one.arguments, one.host) for one in hints.find_commands(text)] == [
-        ("certmesh", "ps", None),
-        ("rm", "/a", "nas"),
-        ("certmesh", "up", "pi"),
-        ("certmesh", "doctor there", ""),
+    assert [(text[one.start : one.end], one.host) for one in read_commands(text).commands] == [
+        ("certmesh ps", ""),
+        ("sudo rm /a", "nas"),
+        ("certmesh up", "pi"),
+        ("certmesh doctor there", released_wording.UNNAMED_HOST),
     ]
 
 
 @pytest.mark.parametrize(
     "hint", [format_rejoin_hint("atlas", "ab12", "", ""), REJOIN_HINT.format(host="atlas")]
 )
-def test_advice_to_rejoin_gives_the_home_only_to_the_local_command(hint: str) -> None:
-    adapted = hints.adapt(hint, SHELL)
+def test_advice_to_rejoin_gives_the_home_only_to_the_local_command(hint: Sentence) -> None:
+    adapted = hints.adapt(hint, SHELL).text
+    assert adapt_stored(hint.text) == adapted
     assert "sudo certmesh invite create atlas --rejoin" in adapted
     assert "sudo certmesh --home /ca join --again" in adapted
 
@@ -131,27 +132,21 @@ def test_advice_to_rejoin_gives_the_home_only_to_the_local_command(hint: str) ->
     "hint", ["certmesh ps", "on this host: certmesh ps", "on atlas: certmesh ps"]
 )
 def test_alert_names_its_own_host_once(hint: str) -> None:
-    adapted = hints.adapt(hint, SHELL, name_own_host=True)
+    adapted = released_wording.name_host(adapt_stored(hint), SHELL.host)
     assert adapted == "on atlas: sudo certmesh --home /ca ps"
-
-
-def test_only_the_given_command_is_replaced() -> None:
-    text = "'certmesh ca unlock' failed: certmesh ps; sudo certmesh ca unlock"
-    replaced = hints.replace_command(text, "ca unlock", "certmesh --home /ca ca unlock")
-    assert (
-        replaced == "'certmesh ca unlock' failed: certmesh ps; sudo certmesh --home /ca ca unlock"
-    )
 
 
 def test_root_is_told_where_a_users_node_is() -> None:
     user = hints.Shell(root_options="--home /ann ")
-    adapted = hints.adapt("sudo certmesh ssh enable; certmesh up", user)
+    adapted = hints.adapt(
+        Command("sudo certmesh ssh enable") + "; " + Command("certmesh up"), user
+    ).text
     assert adapted == "sudo certmesh --home /ann ssh enable; certmesh up"
 
 
 def test_command_is_not_wrapped() -> None:
     command = "sudo certmesh --home /srv/ca cert renew wiki"
-    assert hints.wrap(f"to retry, run {command}", 24) == ["to retry, run", command]
+    assert hints.wrap("to retry, run " + Command(command), 24) == ["to retry, run", command]
 
 
 @pytest.mark.parametrize(
@@ -193,3 +188,22 @@ def test_json_and_settings_are_not_adapted(member_home: Paths, certmesh: Certmes
     assert "sudo certmesh" in certmesh("status").err
     assert "sudo" not in certmesh("status", "--json").out
     assert "/my certmesh backup" in certmesh("config", "show").out
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("under_sudo", "real_broker")
+@pytest.mark.parametrize("line", ["host show nobody", "status", "standby list"])
+def test_text_of_a_current_node_is_not_searched(
+    line: str, certmesh: Certmesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(released_wording, "_iter_commands", lambda _text: iter(()))
+    result = certmesh(*line.split())
+    assert "sudo certmesh " in result.out + result.err
+
+
+@pytest.mark.usefixtures("under_sudo")
+def test_hint_of_an_older_node_is_adapted(console: FakeConsole, certmesh: Certmesh) -> None:
+    problem = {"type": "t", "title": "t", "status": 409, "code": "conflict", "detail": "busy"}
+    body = json.dumps(problem | {"hint": "run certmesh doctor there"}).encode()
+    console.answers["GET", "/v1/standbys"] = (409, body, {})
+    assert "run sudo certmesh doctor there" in certmesh("standby", "list").err

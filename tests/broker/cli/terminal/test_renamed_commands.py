@@ -9,6 +9,7 @@ from broker.cli.cached_completion import complete_from_table
 from broker.cli.root_command import root
 from broker.common.display import hints
 from broker.common.runtime.exit_codes import Exit
+from broker.wire.released_wording import read_commands
 from tests.support.revocation.clients import issue
 
 both_groups = pytest.mark.parametrize(("old", "new"), [("member", "host"), ("guest", "device")])
@@ -34,7 +35,7 @@ def test_former_name_has_the_same_options_examples_and_advice(certmesh, old, new
 @both_groups
 def test_hint_of_any_release_is_adapted_to_the_shell(old, new):
     for hint in (f"certmesh {old} list", f"certmesh {new} list"):
-        assert hints.adapt(hint, hints.Shell("sudo ")) == f"sudo {hint}"
+        assert hints.adapt(read_commands(hint), hints.Shell("sudo ")).text == f"sudo {hint}"
 
 
 @pytest.mark.long

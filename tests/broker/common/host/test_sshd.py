@@ -82,7 +82,9 @@ def test_remedy_adds_the_include_line_only_if_it_is_missing(host, monkeypatch, e
     monkeypatch.setattr(openssh, "SERVER_DROP_IN", host.directory / "conf.d/50-certmesh.conf")
     host.write(emptied, "")
     host.load()
-    assert ("Include" in sshd_usage.check(host.server, host.daemon).hint) == (emptied == "main")
+    assert ("Include" in str(sshd_usage.check(host.server, host.daemon).hint)) == (
+        emptied == "main"
+    )
 
 
 def test_files_that_sshd_has_not_loaded_prove_nothing(host: FakeSSHD) -> None:

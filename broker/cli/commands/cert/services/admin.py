@@ -23,6 +23,7 @@ from broker.common.display.services import build_revocation_error, describe_revo
 from broker.common.duration import Duration, format_due_in, format_duration_floor
 from broker.common.errors import ConflictError, NotFoundError
 from broker.common.runtime.exit_codes import Exit
+from broker.common.sentences import Command
 from broker.common.text import abbreviate_list
 from broker.wire.certificates import guests as wire
 from broker.wire.certificates.deployments import Deployment
@@ -72,7 +73,7 @@ def print_all(ctx: CLIContext) -> int:
     if ctx.json:
         ctx.screen.print_json_at_end("cert-list-services", {"services": rows})
     elif not rows:
-        ctx.screen.print_note("no services; to add one: certmesh cert add SERVICE")
+        ctx.screen.print_note(t"no services; to add one: {Command('certmesh cert add SERVICE')}")
     else:
         ctx.screen.print_table(
             ("SERVICE", "HOST", "EXPIRES IN", "STATE", "NAMES"),
@@ -250,7 +251,9 @@ def grant(  # noqa: PLR0913 (one parameter per option)
     if not view.certificates:
         print_step_after_grant(ctx, label, host)
     elif view != before:
-        ctx.screen.print_note(f"to apply this now, on {host}: certmesh cert renew {label}")
+        ctx.screen.print_note(
+            t"to apply this now, {Command(f'certmesh cert renew {label}', on=host)}"
+        )
 
 
 def _split_target(target: str, to: str) -> tuple[str, str]:
@@ -316,7 +319,9 @@ def revoke(
     changed = ctx.unless_done(lambda: service_grants.call_with_label(api, target, send)) is not None
     if changed and not ctx.json:
         ctx.screen.line(f"revoked {subject}")
-        ctx.screen.print_note(f"to delete its key, on {host}: certmesh cert remove {name}")
+        ctx.screen.print_note(
+            t"to delete its key, {Command(f'certmesh cert remove {name}', on=host)}"
+        )
     enforcement.note_lost_certificates(ctx, view.restored_at)
     report = enforcement.Report(ctx, revoking.get_wait_ms(wait)).finish(["proxies"])
     if ctx.json:

@@ -18,6 +18,7 @@ from broker.common.clock import boottime_ms, wall_clock_s
 from broker.common.deploy.service import ServiceDescription, list_configs
 from broker.common.display.name_resolution import NameResolution
 from broker.common.mdns.messages import Address
+from broker.common.sentences import Sentence
 from broker.common.settings.probe_target import TLSProbeTarget, parse_tls_probe_target
 from broker.common.text import abbreviate_list
 from broker.wire.certificates.local_names import is_announceable
@@ -136,9 +137,11 @@ def _explain_delay(ctx: CLIContext, result: NameResolution, obstacle: str) -> Na
     if result.state != "unresolved" or path_checks.exists(ctx.paths.timer):
         return result
     if not obstacle:
-        hint = f"see {ctx.format_command('logs announcer')}"
+        hint = Sentence(t"see {ctx.format_command('logs announcer')}")
         return replace(result, detail="this host has not begun to announce it yet", hint=hint)
-    hint = f"add its section, then run {ctx.format_command('down')} and {ctx.format_command('up')}"
+    hint = Sentence(
+        t"add its section, then run {ctx.format_command('down')} and {ctx.format_command('up')}"
+    )
     return replace(result, detail=obstacle, hint=hint)
 
 
@@ -156,7 +159,7 @@ def print_results(
         if one.state in {"elsewhere", "unresolved"}:
             ctx.screen.report(ProblemCode.NAME_NOT_ANNOUNCED, one.text, one.name)
         elif one.hint and not ctx.json:
-            ctx.screen.print_note(f"{one.name}: {one.detail}; {one.hint}")
+            ctx.screen.print_note(t"{one.name}: {one.detail}; {one.hint}")
     is_waiting = any(one.state == "unresolved" and one.name in config.announced for one in results)
     if is_waiting and not ctx.json and supervisord_conf.lacks_program(ctx.paths, Service.ANNOUNCER):
         section = supervisord_conf.render_section(ctx.paths, ctx.settings, Service.ANNOUNCER)

@@ -44,12 +44,14 @@ from broker.common.host import service_files
 from broker.common.runtime import locks
 from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.files import ensure_private_directory, write_atomic_keep_group_read
+from broker.common.sentences import Command, Sentence, Wording
 from broker.common.text import abbreviate_list
 from broker.wire.certificates.deployments import DeploymentReport, SourceFault, judge_report
 from broker.wire.console_api import CertificateView
 from broker.wire.hostname import is_dns_name
 from broker.wire.hosts.renewal import WakeRenewalWorkers
 from broker.wire.monitoring.problems import ProblemCode
+from broker.wire.released_wording import read_commands
 
 WAKE_TIMEOUT_MS = 1_000
 REQUEST_TIMEOUT_MS = 30_000
@@ -155,8 +157,8 @@ class ServiceFiles(msgspec.Struct, frozen=True):
             if is_pending:
                 ctx.screen.warn(
                     ProblemCode.SERVICE_PROBLEM,
-                    f"its request for names is still pending ({error.detail}); run on the "
-                    f"primary: certmesh approval deny {self.label}",
+                    t"its request for names is still pending ({error.detail}); run "
+                    t"{Command(f'certmesh approval deny {self.label}', on='the primary')}",
                     self.label,
                 )
 
@@ -168,8 +170,8 @@ class ServiceFiles(msgspec.Struct, frozen=True):
         if reply.is_serial_unknown:
             ctx.screen.warn(
                 ProblemCode.SERVICE_PROBLEM,
-                "the certificate in use stays valid, because the CA lost it in a restore or a "
-                f"failover; run on the primary: certmesh cert revoke {serial}",
+                t"the certificate in use stays valid, because the CA lost it in a restore or a "
+                t"failover; run {Command(f'certmesh cert revoke {serial}', on='the primary')}",
                 self.label,
             )
         return reply.changed
@@ -196,7 +198,7 @@ class ServiceFiles(msgspec.Struct, frozen=True):
         if status is None or not status.awaits_approval:
             return status
         if not ctx.json:
-            ctx.screen.print_note(status.report.detail)
+            ctx.screen.print_note(read_commands(status.report.detail))
             rest = (
                 ", but you must repeat this command to write the site" if config.unfinished else ""
             )
@@ -257,10 +259,10 @@ def build_incomplete_error(
     `is_retried` says whether the node goes on with the request by itself.
     """
     if status is not None and (fault := _get_source_fault(status.report)):
-        return ConflictError(f"{summary}: {fault.reason}", hint=fault.remedy)
-    detail = (status and status.fault) or "no response from the node yet"
+        return ConflictError(f"{summary}: {fault.reason}", hint=read_commands(fault.remedy))
+    detail = (status and read_commands(status.fault)) or "no response from the node yet"
     if status is not None and status.awaits_approval:
-        hint = "after the approval, this host finishes by itself; check with"
+        hint: Wording = "after the approval, this host finishes by itself; check with"
     elif status is not None and status.is_paused:
         hint = "find the cause in the service's log, fix it and repeat this command; check with"
     elif not is_retried:
@@ -268,8 +270,8 @@ def build_incomplete_error(
     else:
         hint = "this host keeps retrying; check progress with"
     if status is not None and status.remedy:
-        hint = f"{status.remedy}; {hint}"
-    return ConflictError(f"{summary}: {detail}", hint=f"{hint}: {ctx.format_command('cert list')}")
+        hint = Sentence(t"{read_commands(status.remedy)}; {hint}")
+    return ConflictError(t"{summary}: {detail}", hint=t"{hint}: {ctx.format_command('cert list')}")
 
 
 def _get_source_fault(report: DeploymentReport) -> SourceFault | None:
@@ -282,13 +284,13 @@ def renew_service(ctx: CLIContext, label: str, *, wait: bool, dry_run: bool) -> 
     if not is_dns_name(label) or (config := service.read_config()) is None:
         raise NotFoundError(
             f"this host has no certificate for a service {label!r}",
-            hint=f"see {ctx.format_command('cert list')}; for the host certificate, omit the name",
+            hint=t"see {ctx.format_command('cert list')}; for the host certificate, omit the name",
         )
     earlier = service.read_status()
     if earlier.is_withdrawn:
         raise NotFoundError(
-            f"{label} was not added: {earlier.report.detail}",
-            hint=f"fix that, and run the line from {ctx.format_command(f'cert show {label}')}",
+            t"{label} was not added: {read_commands(earlier.report.detail)}",
+            hint=t"fix that, and run the line from {ctx.format_command(f'cert show {label}')}",
         )
     before = after = earlier.report
     request = service.read_request()
@@ -302,7 +304,7 @@ def renew_service(ctx: CLIContext, label: str, *, wait: bool, dry_run: bool) -> 
             is_retried = status is None or after.step != "issue" or bool(config.source)
             summary = f"{label} was not renewed"
             error = build_incomplete_error(ctx, summary, status, is_retried=is_retried)
-            raise RenewalFailedError(error.detail, hint=error.hint)
+            raise RenewalFailedError(error.detail, hint=error.marked_hint)
     if ctx.json:
         payload = {"host": service.host, "service": label, "dry_run": dry_run}
         payload |= {"before": before.serial, "after": after.serial}
@@ -313,7 +315,7 @@ def renew_service(ctx: CLIContext, label: str, *, wait: bool, dry_run: bool) -> 
         ctx.screen.line(_describe_renewal(config, before, after, wait=wait, dry_run=dry_run))
         _mention_gained_names(ctx, after)
     if after is not before and after.detail:
-        ctx.screen.warn(ProblemCode.SERVICE_PROBLEM, after.detail, label)
+        ctx.screen.warn(ProblemCode.SERVICE_PROBLEM, read_commands(after.detail), label)
         return Exit.ATTENTION
     return Exit.OK
 
@@ -352,9 +354,9 @@ def _mention_gained_names(ctx: CLIContext, report: DeploymentReport) -> None:
         return
     options = " ".join(f"--add-name {shlex.quote(name)}" for name in gained)
     ctx.screen.print_note(
-        f"the certificate of {report.label} has gained {abbreviate_list(gained)}; if this server "
-        f"has that name, run {ctx.format_command(f'cert edit {report.label} {options}')}, and "
-        "otherwise the same with --remove-name"
+        t"the certificate of {report.label} has gained {abbreviate_list(gained)}; if this server "
+        t"has that name, run {ctx.format_command(f'cert edit {report.label} {options}')}, and "
+        t"otherwise the same with --remove-name"
     )
 
 
@@ -378,7 +380,9 @@ def print_service_certificates(ctx: CLIContext) -> int:
     if ctx.json:
         ctx.screen.print_json_at_end("cert-list", {"services": rows})
     elif not added:
-        ctx.screen.print_note("no service certificates; to add one: certmesh cert add SERVICE")
+        ctx.screen.print_note(
+            t"no service certificates; to add one: {Command('certmesh cert add SERVICE')}"
+        )
     else:
         ctx.screen.print_table(
             ("SERVICE", "EXPIRES IN", "STATE", "NAMES", "FILES"),
@@ -396,11 +400,11 @@ def print_service_certificates(ctx: CLIContext) -> int:
     for row in rows:
         if row["refusal"] and not ctx.json:
             outcome = "keeps its names" if row in added else "was not added"
-            ctx.screen.print_note(f"{row['service']} {outcome}: {row['refusal']}")
+            ctx.screen.print_note(t"{row['service']} {outcome}: {row['refusal']}")
         _mention_gained_names(ctx, replace(services, label=row["service"]).read_status().report)
         if row["trouble"]:
             ctx.screen.report(
-                ProblemCode.SERVICE_PROBLEM, f"{row['service']}: {row['trouble']}", row["service"]
+                ProblemCode.SERVICE_PROBLEM, t"{row['service']}: {row['trouble']}", row["service"]
             )
     if not is_decided and not ctx.json:
         ctx.screen.print_note("if you have just approved it, this host finishes at its next check")
@@ -437,9 +441,9 @@ def _build_row(service: ServiceFiles, revoked: dict[str, str]) -> dict[str, Any]
     if report.serial in revoked:
         report = replace(report, verdict="revoked", detail=revoked[report.serial])
     not_after = report.not_after or (leaf.not_after if leaf else None)
-    corrupt = (
-        f"{service.config_file} is corrupt; for the line that sets it up again, run "
-        f"certmesh cert edit {service.label}"
+    corrupt = Sentence(
+        t"{service.config_file} is corrupt; for the line that sets it up again, run "
+        t"{Command(f'certmesh cert edit {service.label}')}"
     )
     return {
         "service": service.label,
@@ -447,10 +451,10 @@ def _build_row(service: ServiceFiles, revoked: dict[str, str]) -> dict[str, Any]
         "not_after": None if not_after is None else format_rfc3339(not_after),
         "ends_in": format_due_in(not_after, wall_clock_s()),
         "files": (config and config.place) or str(service.path / "live"),
-        "trouble": report.detail if config else corrupt,
+        "trouble": read_commands(report.detail) if config else corrupt,
         "served": report.state,
         "state": "expired" if not_after and not_after <= wall_clock_s() else judge_report(report),
-        "refusal": status.refusal,
+        "refusal": read_commands(status.refusal),
         "source": report.source.certificate if report.source else "",
         "issuer": report.source.issuer if report.source else "",
     }

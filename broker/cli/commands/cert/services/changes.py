@@ -11,9 +11,11 @@ from msgspec.structs import replace
 from broker.cli.commands.cert.services.container import RESTART_WAIT
 from broker.cli.context import CLIContext
 from broker.cli.node.certificates import LeafSummary
+from broker.cli.terminal.usage_error import UsageError
 from broker.common.deploy.containers import Container
 from broker.common.deploy.service import ServiceDescription
 from broker.common.deploy.sites import Site
+from broker.common.sentences import Command, Wording
 from broker.common.settings.probe_target import list_client_paths, parse_tls_probe_target
 from broker.wire.hosts.replacement import REQUIRED_SITES_MAX
 from broker.wire.monitoring.problems import ProblemCode
@@ -39,12 +41,12 @@ class SiteResult(NamedTuple):
     backend: str
     file: str
     is_changed: bool
-    remarks: tuple[str, ...] = ()
+    remarks: tuple[Wording, ...] = ()
     is_first: bool = False
     refuses_all: bool = False
     has_list: bool = False
     visitors: tuple[Visitor, ...] | None = None
-    advice: tuple[str, ...] = ()
+    advice: tuple[Wording, ...] = ()
     has_other_list: bool = False
     is_avoidable: bool = False
 
@@ -96,9 +98,10 @@ def require_still_deployed(
         previous.has_reload and not config.has_reload
     )
     if (change.removed and is_reduced) or (is_ended and not set(change.names) <= set(leaf.names)):
-        raise click.UsageError(
-            f"with these options, the new certificate would not reach {config.label}; to change "
-            f"its names, use certmesh cert edit {config.label} with --add-name or --remove-name"
+        raise UsageError(
+            t"with these options, the new certificate would not reach {config.label}; to change "
+            t"its names, use {Command(f'certmesh cert edit {config.label}')} with --add-name or "
+            t"--remove-name"
         )
 
 

@@ -22,6 +22,7 @@ from broker.common.deploy.service import ServiceDescription
 from broker.common.duration import Duration
 from broker.common.errors import ConflictError, ForbiddenError
 from broker.common.host import listeners
+from broker.common.sentences import Sentence, Wording, with_sudo
 from broker.common.settings.probe_target import LOCAL_HOST, parse_tls_probe_target
 
 RESTART_WAIT = Duration.parse("2m")
@@ -192,7 +193,7 @@ def build_instructions(config: ServiceDescription, container: Container) -> Inst
 def print_notes(ctx: CLIContext, config: ServiceDescription, container: Container) -> None:
     """Say what will happen to the container, before the command waits for its port."""
     name = config.container
-    notes = []
+    notes: list[Wording] = []
     if container.state.status not in {"running", "restarting"}:
         notes.append(f"{name} is not running, and renewals will not start it")
     if container.id:
@@ -218,16 +219,18 @@ def _describe_restart(
     config: ServiceDescription,
     container: Container,
     program: container_program.Process | None,
-) -> str:
+) -> Wording:
     if not config.restart:
         return ""
     names = [config.container, *containers.list_replicas(config.destination, container)]
-    text = f"each new certificate restarts {', '.join(names)}"
+    text: Wording = f"each new certificate restarts {', '.join(names)}"
     if users := containers.list_network_users(config.engine, container):
         text += f", and what uses its network: {', '.join(one.plain_name for one in users)}"
     if program and (command := container_program.suggest_reload(program)):
         edit = ctx.format_command(f"cert edit {config.label}")
-        text += f"; to reload {program.name} instead, run: sudo {edit} -- {shlex.join(command)}"
+        text += Sentence(
+            t"; to reload {program.name} instead, run: {with_sudo(edit)} -- {shlex.join(command)}"
+        )
     return text
 
 

@@ -14,6 +14,7 @@ from broker.common.deploy.containers import Container
 from broker.common.deploy.messages import Destination
 from broker.common.deploy.service import ServiceDescription
 from broker.common.host.service_files import resolve_user_and_group
+from broker.common.sentences import Sentence, Wording, with_sudo
 
 _ENTRY = re.compile(r"(?m)^([^:\n]+):[^:\n]*:([0-9]{1,10}):")
 
@@ -57,18 +58,20 @@ def resolve(engine: str, container: Container, owner: str) -> str:
         ) from None
 
 
-def describe_doubt(ctx: CLIContext, config: ServiceDescription, program: Process | None) -> str:
+def describe_doubt(ctx: CLIContext, config: ServiceDescription, program: Process | None) -> Wording:
     """Return why the program may be unable to read its key, or ""."""
     uid, _ = resolve_user_and_group(config.user)
     edit = ctx.format_command(f"cert edit {config.label}")
     if config.group_readable:
         return ""
     if program is None and uid == 0:
-        return f"only root can read the key; for another user, run: sudo {edit} --user UID"
+        return Sentence(
+            t"only root can read the key; for another user, run: {with_sudo(edit)} --user UID"
+        )
     if program and program.uid not in {0, uid}:
-        return (
-            f"the program in {config.container} runs as UID {program.uid}, which cannot read the "
-            f"key; to allow that, run: sudo {edit} --user {program.uid}:{program.gid}"
+        return Sentence(
+            t"the program in {config.container} runs as UID {program.uid}, which cannot read the "
+            t"key; to allow that, run: {with_sudo(edit)} --user {program.uid}:{program.gid}"
         )
     return ""
 

@@ -2,7 +2,6 @@
 
 from typing import NamedTuple
 
-from msgspec import to_builtins
 from msgspec.structs import replace
 
 from broker.cli.api import service_grants
@@ -26,6 +25,7 @@ from broker.cli.node.certificates import LeafSummary, read_last_deployment_resul
 from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.service import polkit
 from broker.cli.service.undoable_steps import UndoableStep
+from broker.cli.terminal.json_output import to_json_value
 from broker.common.clock import wall_clock_s
 from broker.common.deploy.containers import Container
 from broker.common.deploy.service import (
@@ -38,8 +38,10 @@ from broker.common.deploy.sites import read_sites
 from broker.common.display.formatting import format_rfc3339
 from broker.common.errors import ConflictError, MeshError
 from broker.common.runtime.exit_codes import Exit
+from broker.common.sentences import Command
 from broker.wire.certificates.deployments import DeploymentReport
 from broker.wire.monitoring.problems import ProblemCode
+from broker.wire.released_wording import read_commands
 
 
 class _Before(NamedTuple):
@@ -150,8 +152,8 @@ def _print_outcome(
         payload: dict[str, object] = {"service": config.label}
         payload |= {"not_after": format_rfc3339(leaf.not_after)}
         payload |= {"files": report.place, "served": report.state, **instructions._asdict()}
-        payload |= {"dns": to_builtins(dns.check_names(ctx, service, local_names))}
-        payload |= {"local_names": to_builtins(local_names)}
+        payload |= {"dns": [*map(to_json_value, dns.check_names(ctx, service, local_names))]}
+        payload |= {"local_names": [*map(to_json_value, local_names)]}
         payload |= {"site": output.describe_site(site) if site else None}
         changed = is_new or config != before.config or bool(site and site.is_changed)
         schema = "cert-edit" if change.is_edit else "cert-add"
@@ -212,7 +214,7 @@ def _warn_about_dropped_probes(
     """
     if config.probes or not report.fails_crl_test:
         return report
-    ctx.screen.warn(ProblemCode.SERVICE_PROBLEM, report.detail, config.label)
+    ctx.screen.warn(ProblemCode.SERVICE_PROBLEM, read_commands(report.detail), config.label)
     return replace(report, detail="")
 
 
@@ -298,7 +300,7 @@ def _update_polkit_rule(
     except MeshError as error:
         ctx.screen.warn(
             ProblemCode.POLKIT_RULE_FAILED,
-            f"{error.detail}; sudo certmesh cert add --reload UNIT needs no rule",
+            t"{error.detail}; {Command('sudo certmesh cert add --reload UNIT')} needs no rule",
         )
 
 
@@ -322,12 +324,9 @@ def _require_deployed(
         summary = f"the certificate of {label} lacks {', '.join(missing)}"
         if status.awaits_approval or status.report.step == "issue":
             raise certs.build_incomplete_error(ctx, summary, status)
-        raise ConflictError(
-            summary,
-            hint=f"run on the primary: certmesh cert grant {label}@{service.host} "
-            f"{output.format_repeated_option('--name', missing)}; then repeat this "
-            "command",
-        )
+        options = output.format_repeated_option("--name", missing)
+        grant = Command(f"certmesh cert grant {label}@{service.host} {options}", on="the primary")
+        raise ConflictError(summary, hint=t"run {grant}; then repeat this command")
     if status.report.step == "issue" and not config.source:
         raise certs.build_incomplete_error(
             ctx, f"the certificate of {label} was not renewed", status

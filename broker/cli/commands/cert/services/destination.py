@@ -36,6 +36,7 @@ from broker.common.host.service_files import (
     resolve_user_and_group,
 )
 from broker.common.runtime.unsafe_dirs import read_file_in_untrusted_directory
+from broker.common.sentences import with_sudo
 from broker.wire.monitoring.problems import ProblemCode
 
 
@@ -287,7 +288,7 @@ def undo(ctx: CLIContext, label: str, config: ServiceDescription | None, *, keep
         if helper and helper.has_description(label) and not is_root:
             raise ForbiddenError(
                 f"root deploys the files of {label}, so only root can remove it",
-                hint=f"sudo {ctx.format_command(f'cert remove {label}')}",
+                hint=with_sudo(ctx.format_command(f"cert remove {label}")),
             )
         if helper and recorded:
             removed = _remove_files(recorded, keep=keep)

@@ -14,6 +14,7 @@ from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.common.display import dns_records, wildcards
 from broker.common.display.name_resolution import SEVERAL_LABELS, NameResolution, list_reported
 from broker.common.errors import NotPrimaryError
+from broker.common.sentences import Command
 from broker.common.text import abbreviate_list
 from broker.wire.certificates.deployments import Deployment
 from broker.wire.certificates.guests import get_service_name
@@ -67,8 +68,8 @@ def _print_unannounced(ctx: CLIContext, holders: Mapping[str, str]) -> None:
     unannounced = sorted(name for name in holders if not holders[name])
     if names_left := list(filter(is_announceable, unannounced)):
         ctx.screen.print_note(
-            f"nothing is known to announce {', '.join(names_left)}; on the service's host: "
-            "certmesh cert edit SERVICE"
+            t"nothing is known to announce {', '.join(names_left)}; "
+            t"{Command('certmesh cert edit SERVICE', on="the service's host")}"
         )
     if names_left := [name for name in unannounced if not is_announceable(name)]:
         ctx.screen.print_note(f"nothing announces {', '.join(names_left)}: {SEVERAL_LABELS}")
@@ -171,4 +172,4 @@ def describe_names(
 def print_notes(ctx: CLIContext, service: ServiceFiles, skipped: Container[str] = ()) -> None:
     for note in check_names(ctx, service):
         if note.name not in skipped:
-            ctx.screen.print_note(f"{note.detail}; {note.hint}")
+            ctx.screen.print_note(t"{note.detail}; {note.hint}")

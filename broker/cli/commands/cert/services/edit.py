@@ -29,12 +29,14 @@ from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.probe_option import NO_PROBE
 from broker.cli.service import hook_problems
+from broker.cli.terminal.usage_error import UsageError
 from broker.common import path_checks
 from broker.common.deploy.containers import Container
 from broker.common.deploy.messages import Destination, Source
 from broker.common.deploy.service import ServiceDescription
 from broker.common.deploy.sites import read_sites
 from broker.common.errors import ConflictError, ForbiddenError, NotFoundError
+from broker.common.sentences import Command, Sentence, Wording
 
 _UNSET: dict[str, tuple[str, object]] = {
     "from-ca": ("source_ca", ""),
@@ -210,7 +212,9 @@ def _select_given(options: dict[str, Any], unset: tuple[str, ...]) -> dict[str, 
         if source(name) is ParameterSource.COMMANDLINE and value != ()
     }
     if "run_as" in given and "command" not in given:
-        raise click.UsageError("--run-as requires the COMMAND too; certmesh cert show prints it")
+        raise UsageError(
+            t"--run-as requires the COMMAND too; {Command('certmesh cert show')} prints it"
+        )
     for word in dict.fromkeys(unset):
         name, default = _UNSET[word]
         if name in given:
@@ -231,12 +235,12 @@ def _read_config(ctx: CLIContext, service: certs.ServiceFiles) -> ServiceDescrip
     if config is None or service.read_status().is_withdrawn:
         raise NotFoundError(
             f"this host has no service {service.label!r}",
-            hint=f"run this on the service's host; see {ctx.format_command('cert list')}",
+            hint=t"run this on the service's host; see {ctx.format_command('cert list')}",
         )
     return config
 
 
-def _suggest_repair(ctx: CLIContext, service: certs.ServiceFiles) -> str:
+def _suggest_repair(ctx: CLIContext, service: certs.ServiceFiles) -> Wording:
     """Rebuild what the certificate and root's record tell of a lost `cert add` line."""
     leaf = service.read_leaf()
     config = ServiceDescription(service.label)
@@ -244,7 +248,7 @@ def _suggest_repair(ctx: CLIContext, service: certs.ServiceFiles) -> str:
     if service.read_use() == "client":
         config = replace(config, use="client")
     line = saved_options.format_add_command(ctx, config, leaf.names if leaf else ())
-    return f"add the options that this line lacks, such as --probe, and run it: {line}"
+    return Sentence(t"add the options that this line lacks, such as --probe, and run it: {line}")
 
 
 def _read_trusted(
@@ -267,7 +271,7 @@ def _read_trusted(
         line = saved_options.format_add_command(ctx, config, leaf.names if leaf else ())
         raise ConflictError(
             f"root has no record of how {config.label} is deployed, and does not trust the node's",
-            hint=f"check this line, and run it with your change: {line}",
+            hint=t"check this line, and run it with your change: {line}",
         )
     return config
 

@@ -19,7 +19,9 @@ from broker.common.deploy.service import (
     list_configs,
 )
 from broker.common.errors import ConflictError, ForbiddenError, MeshError
+from broker.common.sentences import Command, Sentence, Wording
 from broker.wire import released_wording
+from broker.wire.released_wording import read_commands
 
 
 def default_to_label(
@@ -40,15 +42,15 @@ def default_to_label(
             return change
         is_permitted = filter_names_permitted_by_chain(chain, [label])
     except MeshError, OSError:
-        note = (
+        note: Wording = (
             f"cannot tell now whether {label} has a grant; to ask for that name, add --name {label}"
         )
     else:
         if is_permitted:
             return change._replace(names=(label,))
-        note = (
-            f"{label} cannot be the certificate's name, because it is outside the CA's domains; "
-            "to see them, run on the primary: certmesh ca show"
+        note = Sentence(
+            t"{label} cannot be the certificate's name, because it is outside the CA's domains; "
+            t"to see them, run {Command('certmesh ca show', on='the primary')}"
         )
     ctx.screen.print_note(note)
     return change
@@ -83,13 +85,14 @@ def request_more(
     if status and status.refusal:
         service.submit(previous, replace(request, names=earlier.names if was_waiting else ()))
         hint = "choose other names or have these granted; then repeat this command"
-        raise ConflictError(f"{summary}: {status.refusal}", hint=hint)
+        raise ConflictError(t"{summary}: {read_commands(status.refusal)}", hint=hint)
     if status is None or status.wants_names:
         error = build_incomplete_error(ctx, f"{config.label} lacks its new names", status)
         if removed or config != previous:
             hint = "once it has them, repeat this command to apply the other changes"
             raise ConflictError(
-                error.detail, hint=f"{status.hint}; {hint}" if status and status.hint else hint
+                error.detail,
+                hint=t"{read_commands(status.hint)}; {hint}" if status and status.hint else hint,
             )
         raise error
     return status, removed
@@ -138,8 +141,10 @@ def withdraw(
     else:
         service.delete(ctx, keep_files=_may_be_in_use(config))
         summary = f"{config.label} was not added"
-    hint = f"{status.remedy or 'choose other names'}; then repeat this command"
-    return ConflictError(f"{summary}: {status.fault}", hint=hint)
+    hint = Sentence(
+        t"{read_commands(status.remedy) or 'choose other names'}; then repeat this command"
+    )
+    return ConflictError(t"{summary}: {read_commands(status.fault)}", hint=hint)
 
 
 def clear_withdrawn(ctx: CLIContext, service: ServiceFiles, place: str) -> None:

@@ -16,17 +16,19 @@ from broker.common.deploy.files import KEYSTORE, KEYSTORE_PASSWORD, TRUSTSTORE
 from broker.common.deploy.service import ServiceDescription, ServiceStatus
 from broker.common.display.name_resolution import NameResolution
 from broker.common.runtime.exit_codes import Exit
+from broker.common.sentences import Sentence, Wording
 from broker.common.settings.probe_target import choose_server_name, parse_tls_probe_target
 from broker.wire.certificates.deployments import DeploymentReport
 from broker.wire.hostname import is_dns_name
 from broker.wire.monitoring.problems import ProblemCode
+from broker.wire.released_wording import read_commands
 
 
 def format_repeated_option(option: str, values: Iterable[str]) -> str:
     return " ".join(f"{option} {shlex.quote(value)}" for value in values)
 
 
-def _format_edit(ctx: CLIContext, label: str, options: str) -> str:
+def _format_edit(ctx: CLIContext, label: str, options: str) -> Wording:
     return ctx.format_command(f"cert edit {label} {options}")
 
 
@@ -60,8 +62,8 @@ def print_result(
         ctx.screen.line(f"{TRUSTSTORE} has the mesh's root, and the same password")
     elif config.pkcs12:
         ctx.screen.print_note(
-            f"the existing {TRUSTSTORE} is not managed; to change that, delete it and run: "
-            f"{_format_edit(ctx, label, '--pkcs12')}"
+            t"the existing {TRUSTSTORE} is not managed; to change that, delete it and run: "
+            t"{_format_edit(ctx, label, '--pkcs12')}"
         )
     for site in change.reset_crl_test:
         what = site if ":" in site else f"every name on port {site}"
@@ -70,8 +72,8 @@ def print_result(
         )
     if config.restart and config.crl_reload is None:
         ctx.screen.print_note(
-            "a revocation does not restart it; if it checks client certificates, run: "
-            f"{_format_edit(ctx, label, '--crl-reload')}"
+            t"a revocation does not restart it; if it checks client certificates, run: "
+            t"{_format_edit(ctx, label, '--crl-reload')}"
         )
     if report.state == "served" and not report.fails_crl_test:
         ctx.screen.line(f"verified at {', '.join(config.probes)}")
@@ -79,7 +81,7 @@ def print_result(
             ctx.screen.print_note(remark)
     elif config.destination.has_reload and not (config.probes or _has_declined_probe(change)):
         command = _format_edit(ctx, label, "--probe PORT")
-        ctx.screen.print_note(f"to check that the service really serves it: {command}")
+        ctx.screen.print_note(t"to check that the service really serves it: {command}")
 
 
 def print_site(
@@ -116,8 +118,8 @@ def print_site_problems(
     """
     sys.stdout.flush()
     for advice in site.advice:
-        ctx.screen.verbatim.print_note(advice)
-    problem = "" if report.is_backend_down else report.detail
+        ctx.screen.print_note(advice)
+    problem = "" if report.is_backend_down else read_commands(report.detail)
     for warning in filter(None, (*site.remarks, problem)):
         ctx.screen.warn(ProblemCode.SERVICE_PROBLEM, warning, service.label)
     if not problem and (remark := read_last_deployment_result(service.path).detail):
@@ -158,15 +160,17 @@ def warn_about_ineffective_options(
     leaf: LeafSummary,
 ) -> None:
     label = config.label
-    warnings = []
+    warnings: list[Wording] = []
     # The CA adds a DNS name to a certificate that would have only addresses.
     has_dns_name = any(is_dns_name(name.removeprefix("*.")) for name in names)
     kept = [n for n in leaf.names if n not in names and (has_dns_name or not is_dns_name(n))]
     if names and kept:
         command = _format_edit(ctx, label, format_repeated_option("--remove-name", kept))
         warnings.append(
-            f"{label} keeps {', '.join(kept)}, because removing a name revokes the certificate in "
-            f"use; to do so, run: {command}"
+            Sentence(
+                t"{label} keeps {', '.join(kept)}, because removing a name revokes the "
+                t"certificate in use; to do so, run: {command}"
+            )
         )
     if config.use and (use := service.read_use()) not in {"", config.use}:
         warnings.append(
@@ -191,8 +195,8 @@ def warn_about_copies(
     elif previous is not None and previous.pkcs12 and not config.pkcs12:
         ctx.screen.warn(
             ProblemCode.SERVICE_FILES_ABANDONED,
-            f"{config.place}/{KEYSTORE} is no longer renewed; if the service reads it, run: "
-            f"{_format_edit(ctx, config.label, '--pkcs12')}",
+            t"{config.place}/{KEYSTORE} is no longer renewed; if the service reads it, run: "
+            t"{_format_edit(ctx, config.label, '--pkcs12')}",
             config.label,
         )
     if previous and previous.has_reload and not config.has_reload:
@@ -200,17 +204,16 @@ def warn_about_copies(
     if config.source and destination.can_node_read_key(config, get_hook_user_name(ctx.settings)):
         ctx.screen.warn(
             ProblemCode.SERVICE_KEY_SHARED,
-            f"the node can read this key, because its user or group is also {config.user}; run "
-            "the service as another user, and then: "
-            f"{_format_edit(ctx, config.label, '--user USER')}",
+            t"the node can read this key, because its user or group is also {config.user}; run "
+            t"the service as another user, and then: "
+            t"{_format_edit(ctx, config.label, '--user USER')}",
             config.label,
         )
     if config.helper and config.group_readable and not config.user:
         ctx.screen.warn(
             ProblemCode.SERVICE_KEY_SHARED,
-            "the key is readable by the node's own group, which other services may share; to "
-            "give it to this service alone, run: "
-            f"{_format_edit(ctx, config.label, '--user USER')}",
+            t"the key is readable by the node's own group, which other services may share; to "
+            t"give it to this service alone, run: {_format_edit(ctx, config.label, '--user USER')}",
             config.label,
         )
 
@@ -228,9 +231,9 @@ def _warn_about_rsa_only_ciphers(
         if lacks_ecdsa_ciphers(parse_tls_probe_target(url), name):
             ctx.screen.warn(
                 ProblemCode.SERVICE_PROBLEM,
-                f"{url} serves this certificate only with TLS 1.3, because it allows no ECDSA "
-                "cipher suite; for older clients, run: "
-                f"{_format_edit(ctx, config.label, '--key rsa2048')}",
+                t"{url} serves this certificate only with TLS 1.3, because it allows no ECDSA "
+                t"cipher suite; for older clients, run: "
+                t"{_format_edit(ctx, config.label, '--key rsa2048')}",
                 config.label,
             )
 
@@ -246,11 +249,11 @@ def print_next_steps(
     """Say what keeps the service from using its certificate, and return the exit status."""
     sys.stdout.flush()  # in a pipe, the result would come between the advice and its lines
     for code, detail, hint in unit_warnings.find(config):
-        ctx.screen.warn(code, f"{detail}; {hint}", config.label)
+        ctx.screen.warn(code, t"{detail}; {hint}", config.label)
     if access_problem := destination.find_access_problem(config):
         ctx.screen.warn(ProblemCode.SERVICE_FILES_UNREADABLE, access_problem, config.label)
     if (result := read_last_deployment_result(service.path)).is_unverified:
-        ctx.screen.warn(ProblemCode.SERVICE_PROBLEM, result.detail, config.label)
+        ctx.screen.warn(ProblemCode.SERVICE_PROBLEM, read_commands(result.detail), config.label)
     if report.state == "served":
         _warn_about_rsa_only_ciphers(ctx, service, config)
     if preset and not presets.load()[preset].verified:
@@ -264,9 +267,9 @@ def print_next_steps(
     is_served = report.fails_crl_test or report.has_source_fault or not report.detail
     needs_settings = not is_served or result.is_unverified
     if preset and needs_settings and not ctx.json:
-        _print_instructions(ctx, config, preset, report.detail, instructions)
+        _print_instructions(ctx, config, preset, read_commands(report.detail), instructions)
     elif report.detail:
-        ctx.screen.warn(ProblemCode.SERVICE_PROBLEM, report.detail, config.label)
+        ctx.screen.warn(ProblemCode.SERVICE_PROBLEM, read_commands(report.detail), config.label)
         _print_unit_steps(ctx, config, report)
     return Exit.ATTENTION if report.detail or access_problem else Exit.OK
 
@@ -289,14 +292,14 @@ def _print_instructions(
     ctx: CLIContext,
     config: ServiceDescription,
     preset: str,
-    problem: str,
+    problem: Wording,
     instructions: presets.Instructions,
 ) -> None:
     lines = instructions.setup or instructions.site_lines + instructions.settings
     if not problem:
         ctx.screen.print_note(f"skip the following if {preset} already uses these files")
     elif ctx.verbose or not instructions.setup:  # the cause may be a mistake in an earlier edit
-        ctx.screen.print_note(f"{preset} does not serve it yet: {problem}")
+        ctx.screen.print_note(t"{preset} does not serve it yet: {problem}")
     if ctx.verbose and instructions.reason:
         ctx.screen.print_note(f"{instructions.reason}.")
     ctx.screen.print_note(instructions.advice)
@@ -309,7 +312,7 @@ def _print_reload_test(ctx: CLIContext, config: ServiceDescription) -> None:
     """The user's own reload leads to `served`, but says nothing about the one at a renewal."""
     sys.stdout.flush()
     if config.source:  # only its own program can renew it
-        ctx.screen.print_note(f"Finally, check the result: {ctx.format_command('cert list')}")
+        ctx.screen.print_note(t"Finally, check the result: {ctx.format_command('cert list')}")
         return
     command = ctx.format_command(f"cert renew {config.label}")
-    ctx.screen.print_note(f"Finally, test that a renewal reaches the service: {command}")
+    ctx.screen.print_note(t"Finally, test that a renewal reaches the service: {command}")

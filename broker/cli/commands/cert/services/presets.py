@@ -29,6 +29,7 @@ from broker.common.deploy.service import ServiceDescription
 from broker.common.duration import Duration
 from broker.common.errors import NotFoundError
 from broker.common.host import distro, listeners
+from broker.common.sentences import Command, Sentence, Wording
 from broker.common.settings.probe_target import parse_tls_probe_target
 from broker.wire.hostname import is_dns_name
 
@@ -45,7 +46,7 @@ class Instructions(NamedTuple):
     says why there is no `setup`.
     """
 
-    advice: str
+    advice: Wording
     setup: str = ""
     settings: str = ""
     site_lines: str = ""
@@ -140,9 +141,12 @@ class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         port = parse_tls_probe_target(config.probes[0] if config.probes else self.probe).port
         config_file = Path(self.config_file)
         if self.syntax == "nginx" and server_config.is_taken_from_nginx(config_file, port):
+            free_port = server_config.find_free_port()
             return Instructions(
-                f"Another program listens on port {port}. To get the lines for a free port, run: "
-                f"certmesh cert edit {config.label} --probe {server_config.find_free_port()}",
+                Sentence(
+                    t"Another program listens on port {port}. To get the lines for a free port, "
+                    t"run: {Command(f'certmesh cert edit {config.label} --probe {free_port}')}"
+                ),
                 reason=f"Port {port} is already in use",
             )
         endpoints = server_config.list_nginx_endpoints(config_file, port)

@@ -8,6 +8,7 @@ from broker.cli.context import CLIContext
 from broker.cli.node.settings_change import change_settings
 from broker.common.display.proxy_configs import get_service_label
 from broker.common.errors import MeshError
+from broker.common.sentences import Command, on_host
 from broker.common.settings.probe_target import parse_tls_probe_target
 from broker.wire.monitoring.problems import ProblemCode
 from broker.wire.reasons import Reason
@@ -66,14 +67,14 @@ def end(ctx: CLIContext, sites: list[str]) -> None:
     except (MeshError, OSError) as error:
         ctx.screen.warn(
             ProblemCode.SERVICE_PROBLEM,
-            f"cannot stop testing {shown} ({error}); take it out of check.sites in "
-            f"{ctx.settings_file}, and run: {ctx.format_command('reload')}",
+            t"cannot stop testing {shown} ({error}); take it out of check.sites in "
+            t"{ctx.settings_file}, and run: {ctx.format_command('reload')}",
         )
         return
     print_ended(ctx, shown)
     if not kept and ctx.settings.listen.check:
         command = ctx.format_command("trust check --disable")
-        ctx.screen.print_note(f"if no proxy asks the revocation check any more: {command}")
+        ctx.screen.print_note(t"if no proxy asks the revocation check any more: {command}")
 
 
 def empty_list(ctx: CLIContext, label: str, host: str, *, is_expected: bool) -> tuple[str, ...]:
@@ -85,11 +86,15 @@ def empty_list(ctx: CLIContext, label: str, host: str, *, is_expected: bool) -> 
         removed = site_list.empty(ctx.create_api_client(), label)
     except MeshError as error:
         if is_expected and error.reason != Reason.PRIMARY_TOO_OLD:  # which keeps no lists
+            steps = on_host(
+                "the primary",
+                t"{Command('certmesh person list')}, then for each name that it shows: "
+                t"{Command(f'certmesh person disallow NAME {label}@{host}')}",
+            )
             ctx.screen.warn(
                 ProblemCode.ACCESS_REMAINS,
-                f"any list of {label} stays, and would apply to a later site ({error.detail}); on "
-                "the primary: certmesh person list, then for each name that it shows: "
-                f"certmesh person disallow NAME {label}@{host}",
+                t"any list of {label} stays, and would apply to a later site ({error.detail}); "
+                t"{steps}",
                 label,
             )
         return ()

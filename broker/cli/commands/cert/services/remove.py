@@ -18,6 +18,7 @@ from broker.common.display.services import build_revocation_error
 from broker.common.duration import Duration
 from broker.common.errors import NotFoundError, NotPrimaryError
 from broker.common.runtime.exit_codes import Exit
+from broker.common.sentences import Command
 from broker.wire.hostname import is_dns_name
 from broker.wire.monitoring.problems import ProblemCode
 
@@ -69,7 +70,7 @@ def remove(
     config = None if service.read_status().is_withdrawn else service.read_config()
     if revoke and config and config.source:
         error = build_revocation_error(label)
-        error.hint += "; then repeat this command without --revoke"
+        error.marked_hint += "; then repeat this command without --revoke"
         raise error
     if wait is not None:
         _check_wait(ctx, service, revoke=revoke)
@@ -150,11 +151,13 @@ def _check_wait(ctx: CLIContext, service: ServiceFiles, *, revoke: bool) -> None
     try:
         _has_grant(ctx, service)
     except NotPrimaryError as error:
+        command = Command(
+            f"certmesh cert revoke {service.label}@{service.host} --wait 1m", on="the primary"
+        )
         raise NotPrimaryError(
             f"this host cannot see where a revocation is enforced ({error.detail}); "
             "nothing was changed",
-            hint="repeat this without --wait; to wait, first run on the primary: "
-            f"certmesh cert revoke {service.label}@{service.host} --wait 1m",
+            hint=t"repeat this without --wait; to wait, first run {command}",
         ) from None
 
 
@@ -267,5 +270,5 @@ def _print_removal(
     elif stays_valid:
         command = ctx.format_command(f"cert remove {label} --revoke")
         ctx.screen.print_note(
-            f"its certificate stays valid, and its names reserved; to end both: {command}"
+            t"its certificate stays valid, and its names reserved; to end both: {command}"
         )

@@ -11,6 +11,7 @@ from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.service import root_helper
 from broker.common.deploy import add_command
 from broker.common.deploy.service import ServiceDescription
+from broker.common.sentences import Wording
 
 _CONFIG_FIELDS = {"directory": "place", "timeout_ms": "hook_timeout_ms", "command": "root_command"}
 
@@ -28,7 +29,9 @@ def read_from_root(ctx: CLIContext, config: ServiceDescription) -> ServiceDescri
     return replace(config, **fields)
 
 
-def format_add_command(ctx: CLIContext, config: ServiceDescription, names: Sequence[str]) -> str:
+def format_add_command(
+    ctx: CLIContext, config: ServiceDescription, names: Sequence[str]
+) -> Wording:
     """Return the whole `cert add` line, with the values that --for chose spelled out."""
     if config.backend and site_records.has_list(config.label):
         config = replace(config, has_list=True)

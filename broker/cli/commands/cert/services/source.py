@@ -45,12 +45,12 @@ def require_same_origin(
     if previous.source:
         raise ConflictError(
             f"{label} gets its certificate from another program, not from the mesh's CA",
-            hint=f"repeat its --from, or use {ctx.format_command(f'cert edit {label}')}; to "
-            f"change to the CA, first run: {remove}",
+            hint=t"repeat its --from, or use {ctx.format_command(f'cert edit {label}')}; to "
+            t"change to the CA, first run: {remove}",
         )
     raise ConflictError(
         f"{label} gets its certificate from the mesh's CA",
-        hint=f"run {remove}, which leaves the server as it is, and then cert add with --from",
+        hint=t"run {remove}, which leaves the server as it is, and then cert add with --from",
     )
 
 
@@ -60,7 +60,7 @@ def require_upgraded_key_holders(ctx: CLIContext) -> None:
     if older is None:
         raise ConflictError(
             "the running node is of an earlier release, which lacks --from",
-            hint=f"restart it with {ctx.format_command('down')} and {ctx.format_command('up')}",
+            hint=t"restart it with {ctx.format_command('down')} and {ctx.format_command('up')}",
         )
     if older:
         raise ConflictError(

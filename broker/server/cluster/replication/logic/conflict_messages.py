@@ -9,6 +9,7 @@ from collections.abc import Callable
 
 from broker.common.display.formatting import short_id
 from broker.common.duration import format_duration
+from broker.common.sentences import Command, Sentence, Wording, on_host
 from broker.wire import released_wording
 from broker.wire.cluster.failover import MergeConflictSideView
 from broker.wire.journal.facts import ConflictSide
@@ -16,7 +17,7 @@ from broker.wire.people.access import KIND_NOUNS, AccessKind
 
 _KEY_HOLDER_ROLES = frozenset({"nominated", "standby"})
 
-ConflictText = tuple[str, tuple[str, ...]]
+ConflictText = tuple[Wording, tuple[Wording, ...]]
 """A summary of the resolution, and suggested actions, one per line."""
 
 
@@ -93,7 +94,9 @@ def _make_credential_describer(
     ) -> ConflictText:
         if not lost.member_id:
             summary = f"{credential} was used on two primaries, by an unknown host"
-            return summary, ("check for unfamiliar hosts: certmesh host list",)
+            return summary, (
+                Sentence(t"check for unfamiliar hosts: {Command('certmesh host list')}"),
+            )
         summary = (
             f"{credential} enrolled two hosts: {_format_host_with_address(kept)} was kept and "
             f"{_format_host_with_address(lost)} was revoked"
@@ -111,7 +114,9 @@ def _describe_revoked_invite(
     _subject: str, kept: MergeConflictSideView, lost: MergeConflictSideView
 ) -> ConflictText:
     summary = f"{_format_host_with_address(kept)} joined with an invite that {lost.by} had revoked"
-    return summary, (f"if it should not be a member: certmesh host revoke {kept.host}",)
+    return summary, (
+        Sentence(t"if it should not be a member: {Command(f'certmesh host revoke {kept.host}')}"),
+    )
 
 
 def _describe_overused_invite(
@@ -122,24 +127,28 @@ def _describe_overused_invite(
         f"hosts than its limit of {lost.value}; all were kept"
     )
     return summary, (
-        "check for unfamiliar hosts: certmesh host list",
-        f"to revoke all its hosts: certmesh invite revoke {short_id(subject)} --members",
+        Sentence(t"check for unfamiliar hosts: {Command('certmesh host list')}"),
+        Sentence(
+            t"to revoke all its hosts: "
+            t"{Command(f'certmesh invite revoke {short_id(subject)} --members')}"
+        ),
     )
 
 
 def _build_reenrollment_instructions(
     name: str, lost: MergeConflictSideView, condition: str
-) -> tuple[str, ...]:
+) -> tuple[Wording, ...]:
     """Return the steps to re-enroll a revoked machine under `name`."""
     is_same_name = name == lost.host
-    invite = f"certmesh invite create {name}{' --rejoin' if is_same_name else ''}"
-    join = "certmesh join" if is_same_name else f"certmesh join --node-name {name}"
+    invite = Command(f"certmesh invite create {name}{' --rejoin' if is_same_name else ''}")
+    join = (
+        Command("certmesh join") if is_same_name else Command(f"certmesh join --node-name {name}")
+    )
     return (
-        f"{condition}: {invite}" if condition else invite,
-        (
-            f"on {_format_address_or_member_id(lost)}: certmesh leave --force, then {join} "
-            "with that "
-            "invite"
+        Sentence(t"{condition}: {invite}") if condition else invite,
+        on_host(
+            _format_address_or_member_id(lost),
+            t"{Command('certmesh leave --force')}, then {join} with that invite",
         ),
     )
 
@@ -162,7 +171,7 @@ def _describe_policy_conflict(
     pairs = list(zip(kept.value.split(), lost.value.split(), strict=False))
     if not pairs:
         summary = f"the policy set on {kept.by} overrides the one set on {lost.by}"
-        return summary, ("review the policy: certmesh ca policy show",)
+        return summary, (Sentence(t"review the policy: {Command('certmesh ca policy show')}"),)
     summary = "; ".join(
         f"{kept_setting.replace('=', ' ', 1)}, not {lost_setting.partition('=')[2]}"
         for kept_setting, lost_setting in pairs
@@ -171,7 +180,9 @@ def _describe_policy_conflict(
         f"'{lost_setting}'" if "*" in lost_setting else lost_setting for _, lost_setting in pairs
     )
     return f"{summary} (as set on {lost.by})", (
-        f"to use the values from {lost.by}: certmesh ca policy set {assignments}",
+        Sentence(
+            t"to use the values from {lost.by}: {Command(f'certmesh ca policy set {assignments}')}"
+        ),
     )
 
 
@@ -180,14 +191,18 @@ def _describe_enrollment_conflict(
 ) -> ConflictText:
     subcommand = "open" if lost.value == "open" else "close"
     summary = f"TOTP enrollment is {kept.value}, not {lost.value} as set on {lost.by}"
-    return summary, (f"if it should be {lost.value}: certmesh enrollment {subcommand}",)
+    return summary, (
+        Sentence(t"if it should be {lost.value}: {Command(f'certmesh enrollment {subcommand}')}"),
+    )
 
 
 def _describe_totp_secret_conflict(
     _subject: str, kept: MergeConflictSideView, lost: MergeConflictSideView
 ) -> ConflictText:
     summary = f"the TOTP secret from {kept.by} is in use; the one issued by {lost.by} is invalid"
-    return summary, ("to issue a new secret: certmesh enrollment rotate-totp",)
+    return summary, (
+        Sentence(t"to issue a new secret: {Command('certmesh enrollment rotate-totp')}"),
+    )
 
 
 def _describe_replaced_kit(
@@ -197,7 +212,11 @@ def _describe_replaced_kit(
         f"the former primary {lost.by} made recovery kit {lost.value}; new backups need kit "
         f"{kept.value}"
     )
-    return summary, (f"if you do not have kit {kept.value}: certmesh ca slot add recovery",)
+    return summary, (
+        Sentence(
+            t"if you do not have kit {kept.value}: {Command('certmesh ca slot add recovery')}"
+        ),
+    )
 
 
 def _describe_settings_conflict(
@@ -205,12 +224,20 @@ def _describe_settings_conflict(
 ) -> ConflictText:
     if subject == "reporters":
         summary = f"reporters are set to {kept.value}, not {lost.value} as on {lost.by}"
-        return summary, ("to see which hosts have the alert targets: certmesh notify reporters",)
+        return summary, (
+            Sentence(
+                t"to see which hosts have the alert targets: {Command('certmesh notify reporters')}"
+            ),
+        )
     if subject == "copies":
         summary = f"backup copies are set to {kept.value}, not {lost.value} as on {lost.by}"
-        return summary, ("to see which hosts have a copy: certmesh backup copies",)
+        return summary, (
+            Sentence(t"to see which hosts have a copy: {Command('certmesh backup copies')}"),
+        )
     summary = f"the shared {subject} settings from {kept.by} override those set on {lost.by}"
-    return summary, ("to see the settings in effect: certmesh config show --origin",)
+    return summary, (
+        Sentence(t"to see the settings in effect: {Command('certmesh config show --origin')}"),
+    )
 
 
 def _describe_login_conflict(
@@ -218,9 +245,11 @@ def _describe_login_conflict(
 ) -> ConflictText:
     if lost.value == "disabled":
         summary = f"sign-in is enabled as set on {kept.by}, although it was disabled on {lost.by}"
-        return summary, ("if it should be disabled: certmesh login disable",)
+        return summary, (
+            Sentence(t"if it should be disabled: {Command('certmesh login disable')}"),
+        )
     summary = f"the sign-in settings from {kept.by} override those set on {lost.by}"
-    return summary, ("to see the settings in effect: certmesh login show",)
+    return summary, (Sentence(t"to see the settings in effect: {Command('certmesh login show')}"),)
 
 
 def _describe_role_conflict(
@@ -228,18 +257,26 @@ def _describe_role_conflict(
 ) -> ConflictText:
     summary = f"the role of {subject} is {kept.value}, not {lost.value} as set on {lost.by}"
     if lost.value in _KEY_HOLDER_ROLES and kept.value not in _KEY_HOLDER_ROLES:
-        return summary, (f"if it should hold the CA key: certmesh standby nominate {subject}",)
+        return summary, (
+            Sentence(
+                t"if it should hold the CA key: {Command(f'certmesh standby nominate {subject}')}"
+            ),
+        )
     if lost.value == "member":
-        return summary, (f"if it should not hold the CA key: certmesh standby remove {subject}",)
-    return summary, ("check the failover order: certmesh standby list",)
+        return summary, (
+            Sentence(
+                t"if it should not hold the CA key: {Command(f'certmesh standby remove {subject}')}"
+            ),
+        )
+    return summary, (Sentence(t"check the failover order: {Command('certmesh standby list')}"),)
 
 
 def _describe_rename_conflict(
     _subject: str, kept: MergeConflictSideView, lost: MergeConflictSideView
 ) -> ConflictText:
     summary = f"a host was renamed on two primaries; its name is {kept.value}, not {lost.value}"
-    rename = f"certmesh host rename {kept.value} {lost.value}"
-    return summary, (f"if it should be {lost.value}: {rename}",)
+    rename = Command(f"certmesh host rename {kept.value} {lost.value}")
+    return summary, (Sentence(t"if it should be {lost.value}: {rename}"),)
 
 
 def _describe_rollover_conflict(
@@ -248,7 +285,7 @@ def _describe_rollover_conflict(
     summary = (
         f"{lost.by} attempted a rollover to a different CA ({subject[:16]}), which was ignored"
     )
-    return summary, ("check the rollover: certmesh ca rollover status",)
+    return summary, (Sentence(t"check the rollover: {Command('certmesh ca rollover status')}"),)
 
 
 def _describe_guest_conflict(
@@ -260,11 +297,15 @@ def _describe_guest_conflict(
         "was revoked"
     )
     is_label_taken = lost.value in {kept.value, subject}
-    command = f"certmesh device make {'NEW-LABEL' if is_label_taken else lost.value} --name NAME"
+    command = Command(
+        f"certmesh device make {'NEW-LABEL' if is_label_taken else lost.value} --name NAME"
+    )
     change = "under another label" if is_label_taken else "with another name"
     return summary, (
-        f"if {lost.value} is still needed, create it again {change}, for example: {command}",
-        "to see the names that it had: certmesh device list --revoked",
+        Sentence(
+            t"if {lost.value} is still needed, create it again {change}, for example: {command}"
+        ),
+        Sentence(t"to see the names that it had: {Command('certmesh device list --revoked')}"),
     )
 
 
@@ -275,7 +316,11 @@ def _describe_validated_name(
         f"{subject} belongs to {kept.value}, so the certificates that {lost.value} obtained "
         "for it were revoked"
     )
-    return summary, (f"check which certificates are left: certmesh device show {lost.value}",)
+    return summary, (
+        Sentence(
+            t"check which certificates are left: {Command(f'certmesh device show {lost.value}')}"
+        ),
+    )
 
 
 def _describe_lost_guest_names(
@@ -283,7 +328,9 @@ def _describe_lost_guest_names(
 ) -> ConflictText:
     summary = f"{subject} was changed on two primaries, and what {lost.by} added was lost"
     options = " ".join(map(shlex.quote, lost.value.split()))
-    return summary, (f"to add it again: certmesh device names {subject} {options}",)
+    return summary, (
+        Sentence(t"to add it again: {Command(f'certmesh device names {subject} {options}')}"),
+    )
 
 
 def _describe_shared_domain(
@@ -293,9 +340,11 @@ def _describe_shared_domain(
         f"subdomains of {subject} were granted to {kept.value} on {kept.by} and to "
         f"{lost.value} on {lost.by}; both keep the domain"
     )
-    command = f"certmesh device names {lost.value} --remove {subject}"
-    revoke = f"certmesh device revoke {lost.value}"
-    return summary, (f"if only one should: {command}; if that is its only name: {revoke}",)
+    command = Command(f"certmesh device names {lost.value} --remove {subject}")
+    revoke = Command(f"certmesh device revoke {lost.value}")
+    return summary, (
+        Sentence(t"if only one should: {command}; if that is its only name: {revoke}"),
+    )
 
 
 def _describe_missed_access(
@@ -307,7 +356,8 @@ def _describe_missed_access(
         f"which {kept.by} granted during a network split"
     )
     group = "ssh" if kind is AccessKind.SSH_USER else kind.value
-    return summary, (f"if it should end too: certmesh {group} revoke {shlex.quote(subject)}",)
+    revoke = Command(f"certmesh {group} revoke {shlex.quote(subject)}")
+    return summary, (Sentence(t"if it should end too: {revoke}"),)
 
 
 _DESCRIBERS: dict[

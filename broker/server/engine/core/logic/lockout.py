@@ -18,6 +18,7 @@ from typing import NamedTuple
 import msgspec
 
 from broker.common.errors import ThrottledError
+from broker.common.sentences import Command, Sentence, Wording
 from broker.common.units import Millis, UnixSeconds
 
 IPV6_PREFIX = 64
@@ -35,7 +36,10 @@ INVITE = "invite"
 LOCAL = "local"
 KEY = "key"
 _GUESSABLE = (CODE, LOCAL)
-USE_INVITE_HINT = "or use an invite, which is not blocked (on the CA: certmesh invite create HOST)"
+USE_INVITE_HINT = Sentence(
+    t"or use an invite, which is not blocked "
+    t"({Command('certmesh invite create HOST', on='the CA')})"
+)
 
 
 def get_source_lockout_key(source: str) -> str:
@@ -277,11 +281,11 @@ class FailedAttemptLimiter:
         self._dirty = True
         return self._tables[table].record_failure(key, now_ms)
 
-    def _raise_if_locked(self, wait_ms: int, scope: str, alternative: str = "") -> None:
+    def _raise_if_locked(self, wait_ms: int, scope: str, alternative: Wording = "") -> None:
         if wait_ms > 0:
             wait = f"wait {-(-wait_ms // 1000)} s"
             raise ThrottledError(
                 f"too many failed attempts {scope}",
-                hint=f"{wait}, {alternative}" if alternative else wait,
+                hint=t"{wait}, {alternative}" if alternative else wait,
                 retry_after_ms=wait_ms,
             )

@@ -14,6 +14,7 @@ from collections.abc import Sequence
 import msgspec
 
 from broker.common.errors import BusyError, ForbiddenError, MalformedMessageError, RevokedError
+from broker.common.sentences import Command
 from broker.server.engine.core.logic.remote_grant import RemoteWorkerGrant
 from broker.wire.base import Request
 from broker.wire.ids import Service
@@ -66,7 +67,7 @@ def require_grant_allows_request(
     if grant is None:
         raise RevokedError(
             "the key of this machine's renewal workers is not authorized or was revoked",
-            hint="on the CA: certmesh worker enroll HOST",
+            hint=Command("certmesh worker enroll HOST", on="the CA"),
             reason=Reason.REMOTE_WORKER_NOT_AUTHORIZED,
         )
     if isinstance(request, RegisterWorker):

@@ -187,7 +187,7 @@ class NotificationBuilder(msgspec.Struct, frozen=True):
         if alert.event == "member.expired" and not service:
             hint = self.remedies.get(alert.host, hint)
         elif alert.event == "problem.raised" and (problem := self.problems.get(alert.about)):
-            values["detail"] = health.summarize(problem)
+            values["detail"] = str(health.summarize(problem))
             hint = _format_remedy(problem) or hint
         summary = sanitize_line(text.summary.format(**values), SUMMARY_LENGTH_MAX)
         is_urgent = left_s is not None and left_s <= _URGENT_S.get(alert.event, 0)
@@ -256,7 +256,7 @@ def format_time_remaining(left_s: int) -> str:
 
 def _format_remedy(problem: HealthProblem) -> str:
     """Return a problem's remedy as one line, or "" if it would have to be cut."""
-    remedy = health.format_remedy(problem)
+    remedy = str(health.format_remedy(problem))
     return sanitize_line(remedy, DETAIL_LENGTH_MAX) if len(remedy) <= DETAIL_LENGTH_MAX else ""
 
 

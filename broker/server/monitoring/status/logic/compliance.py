@@ -12,11 +12,13 @@ from typing import Literal
 import msgspec
 
 from broker.common.display.formatting import format_count
+from broker.common.sentences import Command, Sentence, Wording
 from broker.common.text import TEXT_LENGTH_MAX, abbreviate_list
 from broker.common.units import DAY_S, UnixSeconds
 from broker.wire.authority.policy import Policy
 from broker.wire.authority.profiles import PROFILES
 from broker.wire.cluster.audit import ComplianceRuleResult
+from broker.wire.command_spans import pack
 from broker.wire.node import OutageToleranceView
 
 BACKUP_AGE_S_MAX = 2 * DAY_S
@@ -96,7 +98,10 @@ def _evaluate_enrollment_rules(inputs: ComplianceInputs) -> Iterator[ComplianceR
         enabled=policy.approval,
         on_text="TOTP enrollment requires approval",
         off_text="TOTP enrollment does not require approval",
-        hint=f"required by profile {policy.profile}: certmesh ca policy set approval=yes",
+        hint=Sentence(
+            t"required by profile {policy.profile}: "
+            t"{Command('certmesh ca policy set approval=yes')}"
+        ),
     )
     yield _evaluate_setting_required_by_profile(
         "operator",
@@ -104,11 +109,14 @@ def _evaluate_enrollment_rules(inputs: ComplianceInputs) -> Iterator[ComplianceR
         enabled=policy.operator_required,
         on_text="decisions require an operator name",
         off_text="decisions do not require an operator name",
-        hint=f"required by profile {policy.profile}: certmesh ca policy set operator_required=yes",
+        hint=Sentence(
+            t"required by profile {policy.profile}: "
+            t"{Command('certmesh ca policy set operator_required=yes')}"
+        ),
     )
     if inputs.enrollment_open and not profile.enrollment_open:
         detail = f"TOTP enrollment is open, but profile {policy.profile} requires it to be closed"
-        yield _make_rule_result("enrollment", "fail", detail, "certmesh enrollment close")
+        yield _make_rule_result("enrollment", "fail", detail, Command("certmesh enrollment close"))
     else:
         yield _make_rule_result("enrollment", "ok", "open" if inputs.enrollment_open else "closed")
 
@@ -118,7 +126,7 @@ def _evaluate_ca_key_protection_rules(inputs: ComplianceInputs) -> Iterator[Comp
     if passphrases:
         yield _make_rule_result("ca-at-rest", "ok", f"encrypted, {passphrases} passphrase slots")
     else:
-        hint = "certmesh ca slot add passphrase"
+        hint = Command("certmesh ca slot add passphrase")
         yield _make_rule_result(
             "ca-at-rest", "fail", "the CA key on this host has no passphrase slot", hint
         )
@@ -128,7 +136,12 @@ def _evaluate_ca_key_protection_rules(inputs: ComplianceInputs) -> Iterator[Comp
             f"the policy requires manual unlocking, but this host unlocks automatically ({kinds})"
         )
         yield _make_rule_result(
-            "unlock", "fail", detail, "certmesh ca slot list; certmesh ca slot remove ID"
+            "unlock",
+            "fail",
+            detail,
+            Sentence(
+                t"{Command('certmesh ca slot list')}; {Command('certmesh ca slot remove ID')}"
+            ),
         )
     elif not inputs.unattended and inputs.policy.unattended:
         yield _make_rule_result(
@@ -138,7 +151,7 @@ def _evaluate_ca_key_protection_rules(inputs: ComplianceInputs) -> Iterator[Comp
         yield _make_rule_result("unlock", "ok", f"automatic ({kinds})" if kinds else "manual")
     if inputs.locked:
         detail = "the CA key is locked on this host"
-        yield _make_rule_result("unlocked", "warn", detail, "certmesh ca unlock")
+        yield _make_rule_result("unlocked", "warn", detail, Command("certmesh ca unlock"))
 
 
 def _evaluate_availability_rules(
@@ -148,10 +161,12 @@ def _evaluate_availability_rules(
         yield _make_rule_result("standby", "ok", f"ready: {_format_hosts(inputs.ready)}")
     elif inputs.standbys:
         detail = f"no standby is ready: {_format_hosts(inputs.standbys)}"
-        yield _make_rule_result("standby", "fail", detail, "certmesh standby list")
+        yield _make_rule_result("standby", "fail", detail, Command("certmesh standby list"))
     else:
         detail = "no standby is configured"
-        yield _make_rule_result("standby", "fail", detail, "certmesh standby nominate HOST")
+        yield _make_rule_result(
+            "standby", "fail", detail, Command("certmesh standby nominate HOST")
+        )
     yield _evaluate_backup_rule(inputs, now)
     yield _evaluate_ca_outage_tolerance_rule(inputs.outage, now)
 
@@ -161,20 +176,20 @@ def _evaluate_ca_outage_tolerance_rule(
 ) -> ComplianceRuleResult:
     requirement = f"the policy requires {_format_coarse_duration(outage.budget_s)}"
     if outage.survives_until is None:
-        hint = outage.advice or "certmesh status"
+        hint = outage.marked_advice or Command("certmesh status")
         return _make_rule_result("outage-budget", "warn", "no host has a certificate yet", hint)
     remaining = _format_coarse_duration(max(0, outage.survives_until - now))
     if not outage.met:
         weakest = outage.deployment or outage.weakest
         detail = f"without the CA, {weakest} stops working in {remaining}; {requirement}"
-        return _make_rule_result("outage-budget", "fail", detail, outage.advice)
+        return _make_rule_result("outage-budget", "fail", detail, outage.marked_advice)
     if outage.advice:
         detail = (
             f"{remaining} now, but renewals ensure only "
             f"{_format_coarse_duration(outage.planned_s)}; "
             f"{requirement}"
         )
-        return _make_rule_result("outage-budget", "warn", detail, outage.advice)
+        return _make_rule_result("outage-budget", "warn", detail, outage.marked_advice)
     return _make_rule_result("outage-budget", "ok", f"{remaining}; {requirement}")
 
 
@@ -184,12 +199,12 @@ def _evaluate_backup_rule(inputs: ComplianceInputs, now: UnixSeconds) -> Complia
             "backup",
             "fail",
             "no backup can restore this mesh",
-            "certmesh backup create",
+            Command("certmesh backup create"),
         )
     age_s = now - inputs.last_backup_at
     if age_s > BACKUP_AGE_S_MAX:
         detail = f"the newest backup is {_format_coarse_duration(age_s)} old"
-        return _make_rule_result("backup", "fail", detail, "certmesh backup create")
+        return _make_rule_result("backup", "fail", detail, Command("certmesh backup create"))
     return _make_rule_result(
         "backup", "ok", f"the newest backup is {_format_coarse_duration(max(0, age_s))} old"
     )
@@ -198,12 +213,12 @@ def _evaluate_backup_rule(inputs: ComplianceInputs, now: UnixSeconds) -> Complia
 def _evaluate_member_certificate_rules(inputs: ComplianceInputs) -> Iterator[ComplianceRuleResult]:
     if inputs.expired:
         detail = f"expired: {_format_hosts(inputs.expired)}"
-        yield _make_rule_result("certificates", "fail", detail, "certmesh host show HOST")
+        yield _make_rule_result("certificates", "fail", detail, Command("certmesh host show HOST"))
     else:
         yield _make_rule_result("certificates", "ok", f"all {inputs.members} are valid")
     if inputs.outside:
         detail = f"hosts with names that the policy does not allow: {_format_hosts(inputs.outside)}"
-        yield _make_rule_result("policy", "fail", detail, "certmesh ca policy show")
+        yield _make_rule_result("policy", "fail", detail, Command("certmesh ca policy show"))
     else:
         yield _make_rule_result("policy", "ok", "all hosts comply")
 
@@ -211,12 +226,12 @@ def _evaluate_member_certificate_rules(inputs: ComplianceInputs) -> Iterator[Com
 def _evaluate_audit_log_rules(inputs: ComplianceInputs) -> Iterator[ComplianceRuleResult]:
     if inputs.first_bad is not None:
         detail = f"the hash chain is broken at entry {inputs.first_bad}"
-        yield _make_rule_result("audit", "fail", detail, "certmesh audit verify")
+        yield _make_rule_result("audit", "fail", detail, Command("certmesh audit verify"))
     else:
         yield _make_rule_result("audit", "ok", f"{inputs.rows} entries, hash chain verified")
     if inputs.contradicted_by:
         detail = f"a different journal was recorded by {_format_hosts(inputs.contradicted_by)}"
-        yield _make_rule_result("witnesses", "fail", detail, "certmesh audit verify")
+        yield _make_rule_result("witnesses", "fail", detail, Command("certmesh audit verify"))
     elif inputs.witnesses:
         yield _make_rule_result(
             "witnesses",
@@ -226,11 +241,14 @@ def _evaluate_audit_log_rules(inputs: ComplianceInputs) -> Iterator[ComplianceRu
     elif not inputs.is_primary:
         detail = "only the primary receives journal confirmations from hosts"
         yield _make_rule_result(
-            "witnesses", "warn", detail, "run on the primary: certmesh status --compliance"
+            "witnesses",
+            "warn",
+            detail,
+            Sentence(t"run {Command('certmesh status --compliance', on='the primary')}"),
         )
     else:
         detail = "no host confirms the journal, so a rollback would go undetected"
-        yield _make_rule_result("witnesses", "fail", detail, "certmesh invite create HOST")
+        yield _make_rule_result("witnesses", "fail", detail, Command("certmesh invite create HOST"))
 
 
 def _evaluate_clock_and_conflict_rules(inputs: ComplianceInputs) -> Iterator[ComplianceRuleResult]:
@@ -243,13 +261,13 @@ def _evaluate_clock_and_conflict_rules(inputs: ComplianceInputs) -> Iterator[Com
         yield _make_rule_result("clock", "ok", f"offset of {off_s} s")
     if inputs.reviews:
         detail = f"{inputs.reviews} items need review"
-        yield _make_rule_result("reviews", "fail", detail, "certmesh review list")
+        yield _make_rule_result("reviews", "fail", detail, Command("certmesh review list"))
     else:
         yield _make_rule_result("reviews", "ok", "none open")
 
 
 def _evaluate_setting_required_by_profile(
-    rule: str, *, required: bool, enabled: bool, on_text: str, off_text: str, hint: str
+    rule: str, *, required: bool, enabled: bool, on_text: str, off_text: str, hint: Wording
 ) -> ComplianceRuleResult:
     """Check a setting that the profile may require. A stricter setting also passes."""
     if required and not enabled:
@@ -257,8 +275,10 @@ def _evaluate_setting_required_by_profile(
     return _make_rule_result(rule, "ok", on_text if enabled else off_text)
 
 
-def _make_rule_result(rule: str, state: State, detail: str, hint: str = "") -> ComplianceRuleResult:
-    return ComplianceRuleResult(rule, state, detail[:TEXT_LENGTH_MAX], hint)
+def _make_rule_result(
+    rule: str, state: State, detail: str, hint: Wording = ""
+) -> ComplianceRuleResult:
+    return ComplianceRuleResult(rule, state, detail[:TEXT_LENGTH_MAX], **pack(hint=hint))
 
 
 def _format_coarse_duration(seconds: int) -> str:

@@ -470,7 +470,7 @@ def test_nginx_is_not_told_to_listen_on_the_port_of_another_program(instruct, mo
     monkeypatch.setattr(listeners, "list_addresses", lambda port: sockets.get(port, []))
     printed = instruct("nginx", "listen 80; server_name wiki.lan;")
     assert (printed.setup, printed.site_lines) == ("", "")
-    assert printed.advice.endswith("cert edit web --probe 8444")
+    assert printed.advice.text.endswith("cert edit web --probe 8444")
 
 
 def test_advice_names_a_wildcard_instead_of_the_service(instruct):

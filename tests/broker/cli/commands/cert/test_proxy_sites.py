@@ -36,6 +36,7 @@ from broker.common.deploy.service import ServiceDescription
 from broker.common.display import proxy_configs
 from broker.common.errors import ConflictError, NameNotAllowedError, NotFoundError
 from broker.common.runtime.exit_codes import Exit
+from broker.common.sentences import Command
 from broker.common.settings.sections import DEFAULT_NETWORKS
 from broker.server.authority.names import shared_names
 from broker.server.monitoring.health import deployments
@@ -303,9 +304,11 @@ def check_sites(monkeypatch, sites):
     monkeypatch.setattr(doctor, "_read_configs", lambda _: configs)
     monkeypatch.setattr(doctor, "run_as_root_if_started_as_root", lambda: nullcontext(True))
     node = SimpleNamespace(
-        cli=SimpleNamespace(home="/home"), format_command=str, find_stale_sites=stale_addresses.find
+        cli=SimpleNamespace(home="/home"),
+        format_command=Command,
+        find_stale_sites=stale_addresses.find,
     )
-    return [(one.state, one.hint) for one in doctor.check_sites(node)]
+    return [(one.state, str(one.hint)) for one in doctor.check_sites(node)]
 
 
 def test_address_that_the_user_gave_up_is_corrected_in_all_sites(monkeypatch, sites):

@@ -33,6 +33,7 @@ from broker.common.deploy.messages import Destination
 from broker.common.deploy.sites import SITES_FILE, Site
 from broker.common.errors import NotFoundError
 from broker.common.runtime.exit_codes import Exit
+from broker.common.sentences import Command
 from broker.wire.certificates.guests import ServiceReleased
 from tests.support.workers.service_cert_harness import ServiceCertHarness
 
@@ -262,9 +263,12 @@ def test_remedy_for_a_failed_copy_can_be_pasted(wiki, certmesh, home, monkeypatc
 
 def test_remedy_of_a_conversion_replaces_only_the_command(wiki, certmesh, monkeypatch):
     monkeypatch.setattr(deployment, "apply", apply := Mock(return_value=0))
-    move, before = Mock(unprivileged_hooks=False, ctx=Mock(format_command=str)), wiki.read_config()
+    move, before = (
+        Mock(unprivileged_hooks=False, ctx=Mock(format_command=Command)),
+        wiki.read_config(),
+    )
     hint = service_conversion._find_command_blocker(move, before).hint
-    certmesh(*hint.partition("sudo ")[2].split())
+    certmesh(*hint.text.partition("sudo ")[2].split())
     after = apply.call_args.args[2]
     assert (after.command, after.unit, after.place) == ((), "UNIT", before.place)
 

@@ -139,7 +139,7 @@ def test_printed_line_keeps_the_site_closed():
 def test_advice_covers_missing_names_and_unconfirmed_devices():
     visitors = (Visitor("anna", unconfirmed=("ipad",)), Visitor("member:nas"))
     advice = site_list.iter_advice("wiki@nas", visitors, ("Anna", "host:nas", "ben lee"))
-    assert [line.rpartition("certmesh ")[2] for line in advice] == [
+    assert [str(line).rpartition("certmesh ")[2] for line in advice] == [
         "person allow 'ben lee' wiki@nas",
         "person assign ipad anna",
     ]

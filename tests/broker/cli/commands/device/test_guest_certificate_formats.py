@@ -136,11 +136,11 @@ def test_explain_short_lifetime_distinguishes_intermediate_from_external_root_ex
 ) -> None:
     end = x509.load_der_x509_certificate(issued_guest_certificate.issuing).not_valid_after_utc
     ends = UnixSeconds(int(end.timestamp()))
-    assert "certmesh ca renew" in explain_short_lifetime(
-        replace(issued_guest_certificate, not_after=ends)
+    assert "certmesh ca renew" in str(
+        explain_short_lifetime(replace(issued_guest_certificate, not_after=ends))
     )
-    assert "external root" in explain_short_lifetime(
-        replace(issued_guest_certificate, not_after=UnixSeconds(ends - 1))
+    assert "external root" in str(
+        explain_short_lifetime(replace(issued_guest_certificate, not_after=UnixSeconds(ends - 1)))
     )
 
 

@@ -88,5 +88,5 @@ def test_advised_renewal_keeps_the_file_format(real_broker, certmesh, monkeypatc
     Path("CSR").write_bytes(x509.load_der_x509_csr(make_csr("tv")).public_bytes(Encoding.PEM))
     assert certmesh("device", *first.split(), "--name", "tv.home.arpa").status == Exit.OK
     (overdue,) = find_overdue_guests(real_broker.subsystems.node, wall_clock_s() + 350 * 86_400)
-    renewal = certmesh(*overdue.command.split()[1:], "--json")
+    renewal = certmesh(*overdue.command.text.split()[1:], "--json")
     assert [Path(file).name for file in renewal.body["files"]] == files

@@ -18,6 +18,7 @@ from broker.cli.context import CLIContext
 from broker.cli.node import first_start
 from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.paths import Paths
+from broker.common.sentences import Sentence
 from broker.common.settings.sections import Settings
 from broker.common.text import ENCODING_HINT
 from broker.wire.hosts.invite import encode_invite
@@ -678,4 +679,4 @@ def test_join_advises_only_an_address_that_the_ca_may_certify(
     ctx = Mock(paths=Mock(certificates=tmp_path), settings=Settings())
     join._print_note_if_certificate_has_no_ip(ctx, "nas")
     (note,) = ctx.screen.print_note.call_args.args
-    assert note.split("--add ")[1:] == advised
+    assert Sentence(note).text.split("--add ")[1:] == advised

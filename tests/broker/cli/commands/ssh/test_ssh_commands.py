@@ -201,7 +201,9 @@ def test_revoked_host_is_named_once_and_then_only_with_verbose(certmesh, real_me
 
 @pytest.mark.parametrize("prefix", ["", "sudo ", "doas "])
 def test_each_command_in_the_hint_for_new_host_keys_suits_the_shell(prefix):
-    hint = hints.adapt(NEW_KEYS_HINT.format(host="nas"), hints.Shell(prefix, root_prefix=prefix))
+    hint = hints.adapt(
+        NEW_KEYS_HINT.format(host="nas"), hints.Shell(prefix, root_prefix=prefix)
+    ).text
     assert hint.startswith("on nas: ")
     commands = hint.rpartition(": ")[2].split("; ")
     for command, program in zip(commands, ("rm", "ssh-keygen", "certmesh"), strict=True):

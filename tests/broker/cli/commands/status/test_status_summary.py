@@ -151,7 +151,7 @@ def test_member_does_not_rule_out_a_restore() -> None:
 @pytest.mark.parametrize(("text", "remedy"), [("down", "certmesh ps"), ("down: certmesh ps", "")])
 def test_remedy_of_an_older_node_is_shown_once(text: str, remedy: str) -> None:
     problem = HealthProblem("x", text, remedy="certmesh ps")
-    assert (health.summarize(problem), health.format_remedy(problem)) == (text, remedy)
+    assert (str(health.summarize(problem)), str(health.format_remedy(problem))) == (text, remedy)
 
 
 @pytest.mark.long

@@ -115,7 +115,7 @@ def test_members_reconnect_after_mid_rollover_backup_is_restored_and_rollover_en
     file, kit = take_backup(atlas.broker), atlas.broker.creation.recovery
     mesh.finish()
     new = mesh.pin
-    assert MID_ROLLOVER_PROBLEM in get_listed_backup_problems(atlas.broker)
+    assert MID_ROLLOVER_PROBLEM.text in get_listed_backup_problems(atlas.broker)
     mesh.run(120_000, until=lambda: mesh.status().phase == "none")
     mesh.run(120_000, until=lambda: mesh.get_trusted_root_fingerprints(pi) == (new,))
     atlas = restore_node_from_backup(mesh, file, kit)

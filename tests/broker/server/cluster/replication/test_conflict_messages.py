@@ -28,8 +28,13 @@ def make_kept_and_lost_sides(
     return MergeConflictSideView("m1", AT, value=kept), MergeConflictSideView("m2", AT, value=lost)
 
 
+def describe(*conflict):
+    summary, actions = describe_conflict(*conflict)
+    return summary, tuple(map(str, actions))
+
+
 def test_hostname_conflict_identifies_machines_by_address() -> None:
-    summary, actions = describe_conflict("hostname", "scanner", KEPT, LOST)
+    summary, actions = describe("hostname", "scanner", KEPT, LOST)
     assert "10.77.0.17 was kept and 10.77.0.18 was revoked" in summary
     assert summary.endswith("because it joined 6 s later")
     assert actions[0] == "certmesh invite create scanner-2"
@@ -39,13 +44,13 @@ def test_hostname_conflict_identifies_machines_by_address() -> None:
 
 
 def test_machine_that_joined_on_both_sides_is_told_to_rejoin_under_same_name() -> None:
-    summary, actions = describe_conflict("hostname", "scanner", LOST, LOST)
+    summary, actions = describe("hostname", "scanner", LOST, LOST)
     assert summary.startswith("scanner at 10.77.0.18 joined through two primaries")
     assert actions[0].endswith("certmesh invite create scanner --rejoin")
 
 
 def test_hostname_conflict_with_a_restored_primary_explains_why_a_machine_was_revoked() -> None:
-    summary, actions = describe_conflict("restored", "atlas", KEPT, LOST)
+    summary, actions = describe("restored", "atlas", KEPT, LOST)
     assert summary == (
         "atlas was restored from a backup; 10.77.0.18, which had taken its name, was revoked"
     )
@@ -55,7 +60,7 @@ def test_hostname_conflict_with_a_restored_primary_explains_why_a_machine_was_re
 def test_policy_conflict_shows_values_and_command_to_restore_them() -> None:
     ours = Policy(leaf_lifetime_s=20 * 86_400, names=("*.lan",))
     theirs = Policy(leaf_lifetime_s=40 * 86_400, names=("*.lan", "*.local"))
-    summary, actions = describe_conflict(
+    summary, actions = describe(
         "policy", "policy", *make_kept_and_lost_sides(*describe_policy_differences(ours, theirs))
     )
     assert "leaf_lifetime 20d, not 40d" in summary
@@ -69,7 +74,7 @@ def test_policy_conflict_text_fits_in_1024_characters(count: int) -> None:
     """A longer text would make the whole review list undecodable."""
     ours = tuple(f"host-{number:02}.a-long-domain.example" for number in range(count))
     theirs = tuple(f"*.{name}" for name in ours)
-    description = describe_conflict(
+    description = describe(
         "policy",
         "policy",
         *make_kept_and_lost_sides(
@@ -82,7 +87,7 @@ def test_policy_conflict_text_fits_in_1024_characters(count: int) -> None:
 def test_policy_conflict_omits_values_of_very_long_lists() -> None:
     names = tuple(f"host-{number}.a-long-domain.example" for number in range(60))
     assert describe_policy_differences(Policy(), Policy(names=names)) == ("", "")
-    summary, actions = describe_conflict("policy", "policy", *make_kept_and_lost_sides("", ""))
+    summary, actions = describe("policy", "policy", *make_kept_and_lost_sides("", ""))
     assert (summary.split(",")[0], len(actions)) == (
         "the policy set on m1 overrides the one set on m2",
         1,
@@ -106,7 +111,7 @@ KINDS = {
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_every_suggested_command_is_valid_cli_syntax(kind: str) -> None:
-    summary, actions = describe_conflict(kind, "scanner", *KINDS[kind])
+    summary, actions = describe(kind, "scanner", *KINDS[kind])
     assert summary
     commands = [part for text in actions for part in text.split("certmesh ")[1:]]
     assert commands
@@ -128,4 +133,4 @@ def test_conflict_text_written_by_an_earlier_release_can_be_parsed() -> None:
 
 
 def test_unknown_conflict_kind_has_empty_description() -> None:
-    assert describe_conflict("new-kind", "x", KEPT, LOST) == ("", ())
+    assert describe("new-kind", "x", KEPT, LOST) == ("", ())

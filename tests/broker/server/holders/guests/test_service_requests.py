@@ -302,5 +302,5 @@ def test_member_shows_its_request_in_one_sentence_with_the_command_that_approves
     assert list_problem_codes(pair, report) == ["approval.pending"]
     view = pair["birch"].ask(Service.CONSOLE, GetStatus(), StatusView)
     (problem,) = (each for each in view.problems if each.code == "service.waiting")
-    assert (problem.summary, format_remedy(problem)) == (error.detail, error.hint)
+    assert (problem.summary, str(format_remedy(problem))) == (error.detail, error.hint)
     assert "(" not in problem.text

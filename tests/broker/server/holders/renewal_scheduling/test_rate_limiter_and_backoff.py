@@ -176,7 +176,7 @@ def test_host_counts_as_self_renewing_until_a_ca_initiated_renewal_succeeds() ->
 def test_advice_for_too_few_attempts_suggests_sufficient_settings() -> None:
     policy = Policy(leaf_lifetime_s=300, renew_at=0.667)
     assert renewal_schedule.count_attempts_before_expiry(policy, MINUTE_MS) == 2
-    advice = renewal_schedule.suggest_fix_for_few_attempts(policy, MINUTE_MS)
+    advice = str(renewal_schedule.suggest_fix_for_few_attempts(policy, MINUTE_MS))
     assert "only 2 attempts" in advice
     suggested = dict(re.findall(r"(renew_at|leaf_lifetime)=([\d.]+m?)", advice))
     fixed = replace(policy, renew_at=float(suggested["renew_at"]))
@@ -202,4 +202,4 @@ def test_advice_about_renewal_attempts_is_empty_or_suggests_a_setting(
     advice = renewal_schedule.suggest_fix_for_few_attempts(
         Policy(leaf_lifetime_s=lifetime_s, renew_at=fraction), every_ms
     )
-    assert not advice or "=" in advice
+    assert not advice or "=" in str(advice)

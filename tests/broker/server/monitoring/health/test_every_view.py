@@ -14,6 +14,7 @@ from click.testing import CliRunner
 from broker.cli.doctor.health import to_finding
 from broker.cli.doctor.runner import CHECKS
 from broker.cli.root_command import root
+from broker.common import sentences
 from broker.common.clock import boottime_ms, wall_clock_s
 from broker.common.runtime.exit_codes import Exit
 from broker.server.monitoring.health import findings
@@ -77,13 +78,17 @@ def test_problem_shows_in_every_view(
     doctor = SimpleNamespace(
         status=view,
         settings=atlas.broker.settings,
-        format_command="certmesh {}".format,
+        format_command=sentences.format_command,
         settled_checks=set(),
         disputed_sites=set(),
     )
     [line] = CHECKS["health"](cast("Any", doctor))
     hint = "" if remedy == "certmesh doctor" else remedy  # doctor does not refer to itself
-    assert (line.state, line.detail, line.hint) == ("fail" if is_error else "warn", text, hint)
+    assert (line.state, str(line.detail), str(line.hint)) == (
+        "fail" if is_error else "warn",
+        text,
+        hint,
+    )
 
     readings = atlas.ask(Service.CONSOLE, GetMetrics(), MetricsView).readings
     values = {(sample.metric, *sample.labels): sample.value for sample in readings}
@@ -129,8 +134,8 @@ def test_underlying_error_is_shown_on_request_and_is_never_the_remedy(
     assert listed["action"] == {"command": "certmesh ps", "host": "nas", "advice": ""}
 
     line = to_finding("health", problem)
-    assert (line.shorten().detail, line.hint) == ("nas is broken", action.text)
-    assert error in line.detail
+    assert (str(line.shorten().detail), line.hint) == ("nas is broken", action.marked_text)
+    assert error in str(line.detail)
 
     mesh.run(8_000)
     let_time_pass(mesh, ROUTINE_S)

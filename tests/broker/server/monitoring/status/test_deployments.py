@@ -766,7 +766,7 @@ def test_remedy_for_ssh_of_another_host_names_that_host(mesh, fault, hint, remed
     problem = next(p for p in problems if p.code == "ssh.host_setup")
     action = format_remedy(problem)
     assert "sudo" not in problem.summary
-    assert hints.adapt(action, hints.Shell("sudo ", "--home /srv/ca ", "atlas")) == remedy
+    assert hints.adapt(action, hints.Shell("sudo ", "--home /srv/ca ", "atlas")).text == remedy
 
 
 @pytest.mark.parametrize("step", ["probe", "reload"])
@@ -825,10 +825,11 @@ def test_hint_of_a_report_is_the_remedy_and_not_a_part_of_the_summary(mesh, is_o
     status = get_status(mesh["nas"])
     [entry] = [entry for entry in status.deployments if entry.name == "wiki"]
     [problem] = [problem for problem in status.problems if is_about(problem, entry)]
-    assert cause in summarize(problem)
-    assert f"({cause}" not in summarize(problem)
-    assert hint not in summarize(problem)
-    assert hint in format_remedy(problem)
+    summary = str(summarize(problem))
+    assert cause in summary
+    assert f"({cause}" not in summary
+    assert hint not in summary
+    assert hint in str(format_remedy(problem))
     assert hint in problem.text
     assert entry.detail == detail
     assert is_about(replace(problem, text="reworded"), entry)

@@ -21,7 +21,7 @@ from broker.server.rules.policy.rules import (
 )
 from broker.wire.authority.policy import Policy, PolicyPatch
 from broker.wire.authority.profiles import PROFILES
-from broker.wire.monitoring.problems import Problem
+from broker.wire.monitoring.problems import build_warning
 
 DAY_S = 86_400
 NOW = UnixSeconds(1_800_000_000)
@@ -221,7 +221,7 @@ def test_policy_within_ca_name_constraints_is_allowed() -> None:
 def test_policy_warns_if_certificates_would_expire_during_the_tolerated_ca_outage() -> None:
     policy = replace(POLICY, leaf_lifetime_s=10 * DAY_S, renew_at=0.667)
     assert list_risky_policy_warnings(policy, BOUNDS, NOW) == (
-        Problem("outage.at_risk", ca_outage_budget.suggest_settings(policy)),
+        build_warning("outage.at_risk", ca_outage_budget.suggest_settings(policy)),
     )
     assert list_risky_policy_warnings(POLICY, BOUNDS, NOW) == ()
 

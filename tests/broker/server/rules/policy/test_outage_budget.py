@@ -98,7 +98,7 @@ def test_default_policy_meets_outage_budget() -> None:
 
 
 def test_policy_below_outage_budget_gets_advice_with_exact_settings() -> None:
-    assert ca_outage_budget.suggest_settings(SHORT) == (
+    assert str(ca_outage_budget.suggest_settings(SHORT)) == (
         "a host that renews on time keeps working for only 2d without a CA, but outage_budget "
         "is 7d: certmesh ca policy set leaf_lifetime=25d (or renew_at=0.25, or outage_budget=2d)"
     )
@@ -111,7 +111,7 @@ def test_every_advised_setting_is_valid_and_meets_outage_budget(
     policy = replace(
         POLICY, leaf_lifetime_s=lifetime_s, renew_at=fraction, outage_budget_s=budget_s
     )
-    advice = ca_outage_budget.suggest_settings(policy)
+    advice = str(ca_outage_budget.suggest_settings(policy))
     assert (advice == "") is (compute_survivable_ca_outage_s(policy) >= budget_s)
     for word in extract_suggested_settings(advice) if advice else ():
         assert (
@@ -134,7 +134,7 @@ def test_outage_budget_boundary_is_exact(left_s: int, *, met: bool) -> None:
 def test_policy_too_short_for_outage_budget_gets_advice_even_if_members_meet_it() -> None:
     assessment = assess_outage_now(make_member_expiring_in(9 * DAY_S), policy=SHORT)
     assert assessment.met
-    assert assessment.advice == ca_outage_budget.suggest_settings(SHORT)
+    assert assessment.advice == str(ca_outage_budget.suggest_settings(SHORT))
 
 
 def test_outage_budget_is_not_met_without_certificates() -> None:
@@ -169,7 +169,7 @@ def test_advice_names_member_that_expires_too_soon_and_the_fix(
 def test_advice_to_fix_the_policy_takes_precedence_over_advice_to_renew_a_member() -> None:
     assert assess_outage_now(
         make_member_expiring_in(DAY_S, delivery="failed"), policy=SHORT
-    ).advice == ca_outage_budget.suggest_settings(SHORT)
+    ).advice == str(ca_outage_budget.suggest_settings(SHORT))
 
 
 def test_advice_for_expired_member_is_to_renew_in_the_grace_period_or_else_rejoin() -> None:

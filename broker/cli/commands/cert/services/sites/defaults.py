@@ -13,6 +13,7 @@ from broker.cli.node import site_records
 from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.common.deploy.service import ServiceDescription
 from broker.common.errors import ConflictError, ForbiddenError
+from broker.common.sentences import with_sudo
 from broker.common.settings.probe_target import normalize_probe_target
 
 
@@ -77,8 +78,8 @@ def require_no_site(ctx: CLIContext, label: str, place: str, *, dry_run: bool) -
         raise ConflictError(
             f"{label} has the site {record.file}, and this command lacks its --backend; nothing "
             "was changed",
-            hint=f"add --backend {record.backend}; to end the site, run: sudo "
-            + ctx.format_command(f"cert edit {label} --unset backend"),
+            hint=f"add --backend {record.backend}; to end the site, run: "
+            + with_sudo(ctx.format_command(f"cert edit {label} --unset backend")),
         )
     with run_as_root_if_started_as_root() as is_root:
         if record and is_root:  # it was waiting for its certificate, and is no longer wanted

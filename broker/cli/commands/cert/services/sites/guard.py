@@ -27,6 +27,7 @@ from broker.common import path_checks
 from broker.common.deploy import containers
 from broker.common.deploy.service import ServiceDescription
 from broker.common.errors import ConflictError, MeshError
+from broker.common.sentences import with_sudo
 from broker.common.settings.advertised_addresses import (
     WILDCARD_ADDRESSES,
     join_host_port,
@@ -54,8 +55,9 @@ def choose_address(ctx: CLIContext, proxy: Proxy, config: ServiceDescription) ->
         if current and is_loopback(host):
             raise ConflictError(
                 f"{proxy.title} cannot reach this host's check at {current}; nothing was changed",
-                hint="move it, give the new address to every proxy that asks it, and repeat this "
-                f"command: sudo {ctx.format_command(f'trust check --enable --listen {address}')}",
+                hint=t"move it, give the new address to every proxy that asks it, and repeat this "
+                t"command: "
+                t"{with_sudo(ctx.format_command(f'trust check --enable --listen {address}'))}",
             )
     try:  # the node can write its settings
         return options.normalize_address(address)

@@ -20,6 +20,7 @@ from broker.cli.node.site_records import SiteRecord
 from broker.common import path_checks
 from broker.common.host import listeners
 from broker.common.runtime.exit_codes import Exit
+from broker.common.sentences import Command, Sentence, Wording, with_sudo
 from broker.common.settings.advertised_addresses import join_host_port, split_host_and_port
 from broker.common.settings.validation import is_loopback
 from broker.wire.monitoring.problems import ProblemCode
@@ -57,7 +58,7 @@ def print_setup(ctx: CLIContext, proxy: Proxy, label: str, lines: str, *, dry_ru
         payload = {"service": label, "file": "", "text": "", "settings": lines}
         ctx.screen.print_json(SCHEMA, payload | {"changed": False, "dry_run": dry_run})
     else:
-        ctx.screen.verbatim.print_multiline(lines)
+        ctx.screen.print_multiline(lines)
     return Exit.ATTENTION
 
 
@@ -79,7 +80,7 @@ def print_dry_run(ctx: CLIContext, plan: Plan, remark: str) -> int:
     ctx.screen.print_note(_describe_exposure(plan) + remark)
     action = f"would write {_describe_change(plan)}" if plan.is_needed else f"would keep {new.file}"
     ctx.screen.print_note(f"{action}:")
-    ctx.screen.verbatim.print_multiline(plan.trial.text.expandtabs(4))
+    ctx.screen.print_multiline(plan.trial.text.expandtabs(4))
     return Exit.OK
 
 
@@ -99,7 +100,7 @@ def _describe_change(plan: Plan) -> str:
     return f"{plan.new.file}{append} and {describe_reload(plan.current.proxy)}"
 
 
-def _describe_exposure(plan: Plan) -> str:
+def _describe_exposure(plan: Plan) -> Wording:
     site = plan.new
     who = f"on {', '.join(site.networks) or 'your private networks'}"
     if site.networks == options.ANY:
@@ -111,13 +112,13 @@ def _describe_exposure(plan: Plan) -> str:
     is_hidden &= not plan.old.text or plan.old.backend != site.backend
     is_hidden &= not plan.current.find_forwarders(site.backend)
     now = ", which only this host can reach now" if is_hidden else ""
-    text = f"This lets everyone {who} reach {site.backend}{now}."
+    text: Wording = f"This lets everyone {who} reach {site.backend}{now}."
     if plan.old.check and not site.check:
         text += " The site no longer asks for a client certificate, and its list does not apply."
     if copied := sorted(filter(nginx.has_address, templates.read_endpoints(plan.trial.text))):
-        text += (
-            f" Like your sites, it listens on {', '.join(copied)}; if you change that in them, "
-            f"run certmesh cert edit {site.label}, or they may stop answering."
+        text += Sentence(
+            t" Like your sites, it listens on {', '.join(copied)}; if you change that in them, "
+            t"run {Command(f'certmesh cert edit {site.label}')}, or they may stop answering."
         )
     return text
 
@@ -144,8 +145,8 @@ def add_relay_remark(
     remark = (
         f"{proxy.title} sees all clients as {relay}, because {Path(proxy.engine).name} relays its "
         f"port, so the site {effect}; let a rootful engine manage the firewall, or give the "
-        "container the host's network; to admit everyone on purpose, run: sudo "
-        + ctx.format_command(f"cert edit {site.label} --network any")
+        "container the host's network; to admit everyone on purpose, run: "
+        + with_sudo(ctx.format_command(f"cert edit {site.label} --network any"))
     )
     return result._replace(remarks=(*result.remarks, remark), refuses_all=is_refused)
 

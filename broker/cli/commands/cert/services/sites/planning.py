@@ -17,10 +17,12 @@ from broker.cli.commands.cert.services.sites.templates import HTTP_PORT, HTTPS_P
 from broker.cli.context import SETTINGS_FILE, CLIContext
 from broker.cli.node import site_records
 from broker.cli.node.site_records import SiteRecord, Trial
+from broker.cli.terminal.usage_error import UsageError
 from broker.common import path_checks
 from broker.common.deploy import add_command
 from broker.common.deploy.service import ServiceDescription
 from broker.common.errors import ConflictError
+from broker.common.sentences import Command, with_sudo
 from broker.common.settings.advertised_addresses import split_host_and_port
 from broker.common.settings.validation import is_loopback
 
@@ -50,9 +52,9 @@ class Plan(NamedTuple):
 def inspect(config: ServiceDescription) -> Configuration:
     """Return the configuration of the proxy that a service reloads."""
     if not config.container and (config.server not in process.KINDS or "@" in config.unit):
-        raise click.UsageError(
-            f"a site needs {config.label} to reload nginx or Caddy; to set that up, use certmesh "
-            f"cert add {config.label} --backend {config.backend}"
+        raise UsageError(
+            t"a site needs {config.label} to reload nginx or Caddy; to set that up, use "
+            t"{Command(f'certmesh cert add {config.label} --backend {config.backend}')}"
         )
     if (proxy := process.find(config.server, config.container, config.engine)) is None:
         raise process.build_stopped_error(config.server, config.container)
@@ -163,7 +165,7 @@ def _require_same_site(ctx: CLIContext, old: SiteRecord, proxy: Proxy, file: Pat
         then = "; then add --allow none to this command, which keeps the list" if old.check else ""
         raise ConflictError(
             f"{old.label} has the site {old.file} in another proxy; nothing was changed",
-            hint=f"first run: sudo {unset}{then}",
+            hint=t"first run: {with_sudo(unset)}{then}",
         )
 
 

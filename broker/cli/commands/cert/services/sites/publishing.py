@@ -30,8 +30,11 @@ from broker.cli.context import CLIContext
 from broker.cli.node import site_records
 from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.terminal import interrupts
+from broker.common import sentences
 from broker.common.deploy.service import ServiceDescription
 from broker.common.errors import ConflictError, MeshError, NotPrimaryError, StorageError
+from broker.common.sentences import Sentence
+from broker.wire import released_wording
 from broker.wire.hostname import is_dns_name
 from broker.wire.hosts.invite import TEXT_LENGTH_MAX
 
@@ -90,9 +93,9 @@ def apply(
         change = change._replace(names=tuple(dict.fromkeys((*change.names, *missing))))
     change = change._replace(owns_place=bool(plan.old.text) and plan.old.place == config.place)
     is_new = service.read_config() is None
-    command = ctx.format_command(plan.new.command)
+    command = ctx.format_command(plan.new.command).text
     if len(command) > TEXT_LENGTH_MAX // 2:
-        command = ctx.format_command(f"cert add {config.label} ALL_ITS_OPTIONS")
+        command = ctx.format_command(f"cert add {config.label} ALL_ITS_OPTIONS").text
     with service.lock_for_command():
         with interrupts.raise_once(), _pausing_probes(service, names, command):
             _obtain_certificate(ctx, service, replace(config, unfinished=command), change, plan)
@@ -222,8 +225,11 @@ def _obtain_certificate(
     except MeshError as error:
         status = service.read_status()
         if status.awaits_approval:
-            steps = (status.remedy, "after the approval, repeat this command to write the site")
-            error.hint = "; ".join(filter(None, steps))
+            steps = (
+                released_wording.read_commands(status.remedy),
+                "after the approval, repeat this command to write the site",
+            )
+            error.marked_hint = sentences.join("; ", filter(None, steps))
         elif service.read_config() is None:
             _take_back(ctx, service)
         raise
@@ -279,8 +285,9 @@ def _require_refusal(ctx: CLIContext, plan: planning.Plan) -> None:
         transaction.require_refusal(proxy, plan.new)
     except ProxyError as error:
         planning.require_unedited(ctx, plan.old)
-        error.hint = (
-            f"if you have changed the proxy's files, run {proxy.reload_hint}; else {error.hint}"
+        error.marked_hint = Sentence(
+            t"if you have changed the proxy's files, run {proxy.reload_hint}; else "
+            t"{error.marked_hint}"
         )
         raise
 

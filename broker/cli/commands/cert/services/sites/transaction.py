@@ -26,6 +26,7 @@ from broker.cli.service import check_firewall
 from broker.cli.terminal import interrupts
 from broker.common.errors import ConflictError, MeshError
 from broker.common.runtime.unsafe_dirs import read_file_in_untrusted_directory
+from broker.common.sentences import Command, Sentence
 
 ATTEMPTS = 10
 PAUSE_MS = 500
@@ -134,7 +135,7 @@ def _roll_back(proxy: Proxy, started: SiteRecord, baseline: answers.Baseline) ->
 def _build_error(proxy: Proxy, error: BaseException, outcome: str) -> ConflictError:
     cause = str(error) or "the command was interrupted"
     if not outcome:
-        hint = error.hint if isinstance(error, MeshError) else ""
+        hint = error.marked_hint if isinstance(error, MeshError) else ""
         return ConflictError(
             f"the change to {proxy.title} was undone, because {cause}",
             hint=hint or "see the proxy's log, correct the cause, and repeat this command",
@@ -189,7 +190,10 @@ def require_refusal(proxy: Proxy, site: SiteRecord) -> None:
         firewall = check_firewall.format_advice(site.check)
         raise ProxyError(
             f"the check at {site.check} did not refuse a client without a certificate: {fault}",
-            hint=firewall or "run certmesh doctor, and see whether your own lines answer first",
+            hint=firewall
+            or Sentence(
+                t"run {Command('certmesh doctor')}, and see whether your own lines answer first"
+            ),
         )
 
 
