@@ -46,7 +46,7 @@ def start(ctx: CLIContext) -> int:
     except MeshError as error:
         ctx.screen.warn(
             ProblemCode.PROCESS_DOWN,
-            t"this host is in the mesh, but its node has not started: {error.detail}; "
+            t"this host is in the mesh, but its node has not started: {error.marked_detail}; "
             t"{error.marked_hint or 'fix that'}, then run: {ctx.format_command('up')}",
         )
         return Exit.ATTENTION

@@ -112,7 +112,7 @@ def up(
         readiness = _wait_for_readiness(ctx, supervisor) if wait else NodeReadiness("")
     except MeshError as error:
         # A failed start always exits with status 1, whatever the underlying error.
-        raise NotReadyError(error.detail, hint=error.marked_hint) from None
+        raise NotReadyError(error.marked_detail, hint=error.marked_hint) from None
     _print_node_started(
         ctx, readiness, running=running, changed=changed, took_s=(boottime_ms() - started_ms) / 1000
     )

@@ -253,7 +253,9 @@ def iter_own(health: HealthState, now: UnixSeconds) -> Iterator[Problem]:
     is_shut_out = local_retry.must_sign_with_old_key(health.renewal, now)
     if failure and failure != health.node.own_certificate.detail and not is_shut_out:
         text = "renewal of this host's certificate is failing"
-        found.append(build_problem(Code.CERTIFICATE_RENEWAL_FAILING, text, detail=failure))
+        found.append(
+            build_problem(Code.CERTIFICATE_RENEWAL_FAILING, text, detail=read_commands(failure))
+        )
     for problem in found:
         yield attach(
             problem, notices.get(problem.code, ()) if not health.node.is_active_primary else ()

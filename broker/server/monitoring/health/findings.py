@@ -68,6 +68,7 @@ from broker.wire.monitoring.problems import (
 )
 from broker.wire.node import OutageToleranceView
 from broker.wire.processes.watchdog import SupervisedProcessEntry
+from broker.wire.released_wording import read_commands
 
 UNKNOWN_HOSTS_SHOWN = 4
 DOWN_STATES = frozenset({"FATAL", "BACKOFF", "EXITED", "STOPPED", "UNKNOWN"})
@@ -419,13 +420,14 @@ def _iter_process_warnings(health: HealthState, at: Moment) -> Iterable[Problem]
             and worker.beat.last_error
             and not health.node.get_membership_rejection_reason()
         ):
+            error = read_commands(worker.beat.last_error)  # it may quote a stored failure
             yield HealthProblem(
                 ProblemCode.PROCESS_ERROR,
                 subject=worker.instance,
                 **pack(
-                    text=f"{worker.instance}: {worker.beat.last_error}",
+                    text=t"{worker.instance}: {error}",
                     summary=f"the last run of process {worker.instance} failed",
-                    detail=worker.beat.last_error,
+                    detail=error,
                 ),
             )
     for process in down.values():

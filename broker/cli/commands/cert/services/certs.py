@@ -304,7 +304,7 @@ def renew_service(ctx: CLIContext, label: str, *, wait: bool, dry_run: bool) -> 
             is_retried = status is None or after.step != "issue" or bool(config.source)
             summary = f"{label} was not renewed"
             error = build_incomplete_error(ctx, summary, status, is_retried=is_retried)
-            raise RenewalFailedError(error.detail, hint=error.marked_hint)
+            raise RenewalFailedError(error.marked_detail, hint=error.marked_hint)
     if ctx.json:
         payload = {"host": service.host, "service": label, "dry_run": dry_run}
         payload |= {"before": before.serial, "after": after.serial}

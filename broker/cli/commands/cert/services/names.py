@@ -91,7 +91,7 @@ def request_more(
         if removed or config != previous:
             hint = "once it has them, repeat this command to apply the other changes"
             raise ConflictError(
-                error.detail,
+                error.marked_detail,
                 hint=t"{read_commands(status.hint)}; {hint}" if status and status.hint else hint,
             )
         raise error

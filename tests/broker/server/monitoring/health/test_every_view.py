@@ -17,6 +17,7 @@ from broker.cli.root_command import root
 from broker.common import sentences
 from broker.common.clock import boottime_ms, wall_clock_s
 from broker.common.runtime.exit_codes import Exit
+from broker.common.sentences import Sentence
 from broker.server.monitoring.health import findings
 from broker.server.monitoring.health.finding import Finding, Notice
 from broker.server.monitoring.health.rules import COMMAND_WARNINGS, ROUTINE_S, RULES, AlertAfter
@@ -98,7 +99,7 @@ def test_problem_shows_in_every_view(
     )
 
     if code == ProblemCode.LEDGER_UNWRITABLE:  # its alert cannot go through the ledger
-        failure = SimpleNamespace(since_ms=0, at=began, detail=text, hint="")
+        failure = SimpleNamespace(since_ms=0, at=began, detail=text, marked_hint=Sentence())
         with monkeypatch.context() as patch:
             patch.setattr(atlas.broker.subsystems.core, "storage", failure)
             update_storage_alert(atlas.broker.subsystems.notifications, Mock(), boottime_ms())

@@ -51,9 +51,9 @@ def list_codes(node):
     return sorted(problem.code for problem in get_status(node).problems)
 
 
-def fail_workers(node, *services):
+def fail_workers(node, *services, error=REFUSED):
     for service in services:
-        node.ask(service, WorkerHeartbeat(1, 60_000, last_error=REFUSED), Reply)
+        node.ask(service, WorkerHeartbeat(1, 60_000, last_error=error), Reply)
 
 
 def report(node, *reports):
@@ -202,3 +202,12 @@ def test_unreadable_ledger_is_not_repeated_for_each_worker(mesh, monkeypatch):
     for method in ("_fetch_one", "_fetch_all"):
         monkeypatch.setattr(type(atlas.broker.ledger), method, fail)
     assert [one.code for one in get_status(atlas).problems] == ["ledger.unwritable"]
+
+
+def test_commands_in_a_reported_failure_are_marked(mesh):
+    birch = mesh["birch"]
+    birch.broker.subsystems.renewal.own_failure = "no route (certmesh peers)"
+    fail_workers(birch, Service.NOTIFY, error="no secret; repeat certmesh notify add")
+    details = {one.code: one.marked_detail for one in get_status(birch).problems}
+    for code in ("certificate.renewal_failing", "process.error"):
+        assert len(details[code].commands) == 1, code
