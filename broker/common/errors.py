@@ -241,6 +241,12 @@ class CALockedError(MeshError):
 
     code = ErrorCode.CA_LOCKED
 
+    @classmethod
+    def on_host(cls, host: str) -> CALockedError:
+        """Name the host in the hint too, because other hosts report this error."""
+        unlock = Command("certmesh ca unlock", on=host, host_last=True)
+        return cls(f"the CA key on {host} is locked", hint=unlock)
+
 
 class BadPassphraseError(MeshError):
     """The passphrase does not unlock any key slot."""

@@ -25,9 +25,7 @@ def get_totp_enrollment_secret(authority: AuthorityState) -> bytes:
     mesh = authority.node.require_active_primary_role()
     unlocked = authority.keys.opened
     if unlocked is None:
-        raise CALockedError(
-            f"the CA key on {authority.node.host} is locked", hint=Command("certmesh ca unlock")
-        )
+        raise CALockedError.on_host(authority.node.host)
     if not any(mesh.totp_box):
         return authority.keys.totp_secret
     secret = decrypt_totp_secret(unlocked.wrapping_key, mesh.mesh_id, mesh.totp_box)

@@ -9,7 +9,6 @@ from collections.abc import Callable
 import msgspec
 
 from broker.common.errors import CALockedError
-from broker.common.sentences import Command
 from broker.common.units import Millis, UnixSeconds
 from broker.server.authority.keys.vault import StoredCA
 from broker.server.engine.core.batch import Batch
@@ -203,6 +202,5 @@ class AuthorityState(Subsystem):
         """Return the mesh row and the issuer. This raises like `get_unlocked_issuer_or_raise`."""
         mesh = self.node.require_active_primary_role()
         if self.keys.issuer is None:
-            detail = f"the CA key on {self.node.host} is locked"
-            raise CALockedError(detail, hint=Command("certmesh ca unlock"))
+            raise CALockedError.on_host(self.node.host)
         return mesh, self.keys.issuer

@@ -72,9 +72,7 @@ def promote_this_node(
         return _end_restricted_primary_mode(failover, batch, request)
     reason = election.explain_unready_standby(inputs)
     if reason == "locked":
-        raise CALockedError(
-            f"the CA key on {node.host} is locked", hint=Command("certmesh ca unlock")
-        )
+        raise CALockedError.on_host(node.host)
     if reason and (reason == inputs.unready or not request.force):
         raise WithheldError(
             f"{node.host} cannot take over: {reason}",

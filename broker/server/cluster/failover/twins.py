@@ -148,9 +148,7 @@ def release(
             t"{Command('certmesh standby promote --force')}",
         )
     if not node.is_ca_unlocked():
-        raise CALockedError(
-            f"the CA key on {node.host} is locked", hint=Command("certmesh ca unlock")
-        )
+        raise CALockedError.on_host(node.host)
     detail = f"this machine replaces the one at {hold.location.address} as {node.host}"
     if request.dry_run:
         return PromotionAnswer("would", max(node.term, hold.term) + 1, detail)

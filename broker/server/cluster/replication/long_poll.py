@@ -5,7 +5,6 @@ follower that is up to date waits here until the next commit.
 """
 
 from broker.common.errors import CALockedError, ForkedError, NotPrimaryError
-from broker.common.sentences import Command
 from broker.common.units import Millis, UnixSeconds
 from broker.server.cluster.failover.gossip import sign_journal_head
 from broker.server.cluster.replication.logic.pages import compress_journal_page
@@ -56,9 +55,7 @@ def read_journal_page_after_position(
         CALockedError: The CA is locked and cannot sign the head.
     """
     if replication.authority.keys.issuer is None:
-        raise CALockedError(
-            f"the CA key on {replication.node.host} is locked", hint=Command("certmesh ca unlock")
-        )
+        raise CALockedError.on_host(replication.node.host)
     rows = replication.ledger.read_rows_after_sequence(mark.sequence, PAGE_BYTES_MAX)
     head_sequence = replication.ledger.head.sequence
     last = (

@@ -48,9 +48,7 @@ def _iter_candidate_eab_keys(acme: ACMEState, guest_id: str) -> Iterator[bytes]:
     mesh = acme.node.require_active_primary_role()
     unlocked = acme.authority.keys.opened
     if unlocked is None:
-        raise CALockedError(
-            f"the CA key on {acme.node.host} is locked", hint=Command("certmesh ca unlock")
-        )
+        raise CALockedError.on_host(acme.node.host)
     yield binding_key(unlocked.wrapping_key, mesh.mesh_id, guest_id)
     rollover = acme.node.rollover()
     if rollover is not None:

@@ -396,9 +396,7 @@ def finish_totp_rotation(
     keys = enrollment.authority.keys
     unlocked = enrollment.authority.keys.opened
     if unlocked is None:
-        raise errors.CALockedError(
-            f"the CA key on {enrollment.node.host} is locked", hint=Command("certmesh ca unlock")
-        )
+        raise errors.CALockedError.on_host(enrollment.node.host)
     rotation = keys.rotation
     if rotation is None or rotation.is_expired(caller.now_ms):
         keys.rotation = None

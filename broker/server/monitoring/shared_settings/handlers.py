@@ -115,7 +115,7 @@ def _build_record(
     if not keys:
         raise CALockedError(
             f"cannot encrypt the settings: the CA key on {sharing.node.host} is locked",
-            hint=Command("certmesh ca unlock"),
+            hint=Command("certmesh ca unlock", on=sharing.node.host, host_last=True),
         )
     return store.encrypt(name, content, keys[0], mesh_id, sharing.core.random_bytes)
 

@@ -2,14 +2,20 @@
 
 from unittest.mock import Mock
 
+import pytest
+
 from broker.cli.api import site_list
 from broker.cli.commands.join import rejoin
 from broker.common.deploy.service import ServiceDescription
-from broker.common.display import health
+from broker.common.display import health, hints
+from broker.common.errors import CALockedError
 from broker.common.sentences import Sentence, format_command
 from broker.server.ledger.features.thefts import TheftRow
 from broker.server.monitoring.health import deployments, theft
+from broker.wire.authority.ca import LockAuthority
+from broker.wire.base import Reply
 from broker.wire.certificates.deployments import DeploymentReport
+from broker.wire.ids import Service
 from broker.wire.people.sites import Visitor
 from tests.support.cli.sample_views import status
 
@@ -60,3 +66,17 @@ def test_warning_of_a_broker_that_sends_no_problems():
     view = status(problems=(), warnings=("it is stuck: certmesh ps",))
     (problem,) = health.list_reported_problems(view)
     assert list_commands(problem.marked_text) == [("certmesh ps", "")]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("reader", "expected"),
+    [("atlas", "certmesh --home /ca ca unlock"), ("birch", "on atlas: certmesh ca unlock")],
+)
+def test_locked_ca_is_to_be_unlocked_on_its_own_host(make_mesh, reader, expected):
+    atlas = make_mesh("birch")["atlas"]
+    atlas.ask(Service.CONSOLE, LockAuthority(), Reply)
+    with pytest.raises(CALockedError) as caught:
+        atlas.broker.subsystems.authority.get_unlocked_issuer_or_raise()
+    shell = hints.Shell(options="--home /ca ", host=reader)
+    assert hints.adapt(caught.value.marked_hint, shell).text == expected
