@@ -136,14 +136,13 @@ class MeshError(Exception):
 
     def to_dict(self) -> dict[str, object]:
         """Return the fields that a helper process prints as JSON for the CLI."""
-        fields: dict[str, object] = {
-            "code": self.code.value,
-            "detail": self.detail,
-            "hint": self.hint,
+        optional = {
+            "reason": self.reason,
             "detail_commands": [span._asdict() for span in self.marked_detail.commands],
             "hint_commands": [span._asdict() for span in self.marked_hint.commands],
         }
-        return fields | {"reason": self.reason} if self.reason else fields
+        fields = {"code": self.code.value, "detail": self.detail, "hint": self.hint}
+        return {**fields, **{name: value for name, value in optional.items() if value}}
 
 
 class MalformedMessageError(MeshError):

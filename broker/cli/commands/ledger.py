@@ -22,6 +22,7 @@ from broker.wire.authority.cross_sign_and_migrate import (
 )
 from broker.wire.cluster.failover import ListStandbys
 from broker.wire.monitoring.problems import ProblemCode
+from broker.wire.processes.helper_error import HelperProcessErrorOutput
 
 FILE_DESTINATION = "file"
 
@@ -107,9 +108,7 @@ def _run_migrate_subprocess(
     try:
         if process.status == 0:
             return msgspec.json.decode(process.output, type=LedgerMigrationResult)
-        raise msgspec.json.decode(
-            process.output, type=subprocesses.HelperProcessErrorOutput
-        ).to_exception()
+        raise msgspec.json.decode(process.output, type=HelperProcessErrorOutput).to_exception()
     except msgspec.MsgspecError, UnicodeDecodeError:
         raise subprocesses.build_helper_crash_error("broker", process.status, paths) from None
 

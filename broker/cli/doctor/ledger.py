@@ -6,11 +6,12 @@ import msgspec
 
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
-from broker.cli.node.subprocesses import HelperProcessErrorOutput, run_python_module_in_subprocess
+from broker.cli.node.subprocesses import run_python_module_in_subprocess
 from broker.common import path_checks
 from broker.common.errors import ErrorCode
 from broker.common.sentences import Command, Sentence
 from broker.wire.cluster.audit import AuditVerificationResult
+from broker.wire.processes.helper_error import HelperProcessErrorOutput
 
 NAME = "ledger"
 HINT = Sentence(

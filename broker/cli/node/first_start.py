@@ -15,7 +15,6 @@ from pathlib import Path
 import msgspec
 
 from broker.cli.context import CLIContext
-from broker.cli.node.subprocesses import HelperProcessErrorOutput
 from broker.cli.terminal import user_input
 from broker.common import path_checks, sentences
 from broker.common.clock import boottime_ms
@@ -23,6 +22,7 @@ from broker.common.errors import MeshError
 from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.signals import StopSignal
 from broker.wire.monitoring.problems import ProblemCode
+from broker.wire.processes.helper_error import HelperProcessErrorOutput
 
 INVITE_FILE_VARIABLE = "CERTMESH_INVITE_FILE"
 POLL_INTERVAL_MS = 250

@@ -17,10 +17,10 @@ import msgspec
 
 from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.terminal.progress import show_progress
-from broker.common.errors import ErrorCode, InternalError, MeshError, map_error_codes_to_classes
+from broker.common.errors import InternalError
 from broker.common.runtime.files import FILE_MODE
 from broker.common.runtime.paths import Paths
-from broker.wire.command_spans import Commands, Marked
+from broker.wire.processes.helper_error import HelperProcessErrorOutput
 
 TAIL_LINES = 8
 
@@ -30,31 +30,6 @@ class ProcessResult(msgspec.Struct, frozen=True):
 
     status: int
     output: bytes
-
-
-class HelperProcessErrorOutput(msgspec.Struct, frozen=True):
-    """The error that a helper process prints instead of a result."""
-
-    code: str
-    detail: str
-    hint: str = ""
-    already: bool = False
-    reason: str = ""
-    detail_commands: Commands = None
-    hint_commands: Commands = None
-
-    marked_detail = Marked("detail")
-    marked_hint = Marked("hint")
-
-    def to_exception(self) -> MeshError:
-        """Convert this to the `MeshError` subclass for its code."""
-        try:
-            error_class = map_error_codes_to_classes()[ErrorCode(self.code)]
-            return error_class(
-                self.marked_detail, hint=self.marked_hint, already=self.already, reason=self.reason
-            )
-        except ValueError, KeyError:
-            return InternalError(f"{self.code}: {self.detail}", hint=self.marked_hint)
 
 
 def run_python_module_in_subprocess(

@@ -18,13 +18,14 @@ import click
 import msgspec
 
 from broker.cli.node.home import ensure_runtime_directories, reject_read_only_directories
-from broker.cli.node.subprocesses import HelperProcessErrorOutput, read_log_tail
+from broker.cli.node.subprocesses import read_log_tail
 from broker.cli.node.supervisor import Supervisor
 from broker.common import path_checks
 from broker.common.clock import boottime_ms
 from broker.common.errors import ConflictError, DeadlineError, InternalError
 from broker.common.runtime.files import FILE_MODE, write_atomic
 from broker.common.runtime.paths import Paths
+from broker.wire.processes.helper_error import HelperProcessErrorOutput
 from broker.wire.processes.timer import API_REQUEST_FILE, RUN_VARIABLE, SyncParameters, SyncResult
 
 MODULE = "workers.shared.supervisord.timer_run"

@@ -6,11 +6,11 @@ import msgspec
 import pytest
 
 from broker.cli.api.client import build_error_from_response
-from broker.cli.node.subprocesses import HelperProcessErrorOutput
 from broker.cli.terminal import exit_status
 from broker.client.protocol import error_from_fault
 from broker.common.errors import ConflictError
 from broker.wire.codec import convert_error_to_reply
+from broker.wire.processes.helper_error import HelperProcessErrorOutput
 from broker.wire.reasons import Reason
 from workers.shared.httpserver.problem import HTTPError, build_problem_document
 from workers.shared.peers.transport import parse_error_response

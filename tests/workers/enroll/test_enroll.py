@@ -593,8 +593,6 @@ def test_enroll_process_reports_its_result_as_json_lines(
         "code": "bad_credential",
         "detail": "no such invite",
         "hint": "ask for a new one",
-        "detail_commands": [],
-        "hint_commands": [],
     }
     process = start_enroll_process(paths, {"invite": invite(fake_primary, ca)})
     assert read_json_output(process)[-1]["kind"] == "joined"

@@ -32,6 +32,7 @@ from broker.common.settings.loading import parse_settings
 from broker.wire.cluster.audit import AuditVerificationResult
 from broker.wire.cluster.backup import RestoreParams, RestoreResult
 from broker.wire.console_api import DrillCheckResult, build_check
+from broker.wire.processes.helper_error import HelperProcessErrorOutput
 
 BACKUP_GLOB = "*.cmbackup"
 MACHINE_PATH_SETTINGS = (("node", "data_dir"), ("node", "run_dir"))
@@ -53,9 +54,7 @@ def verify_or_restore_backup(paths: Paths, file: Path, params: RestoreParams) ->
     try:
         if process.status == 0:
             return msgspec.json.decode(process.output, type=RestoreResult)
-        raise msgspec.json.decode(
-            process.output, type=subprocesses.HelperProcessErrorOutput
-        ).to_exception()
+        raise msgspec.json.decode(process.output, type=HelperProcessErrorOutput).to_exception()
     except msgspec.MsgspecError, UnicodeDecodeError:
         raise subprocesses.build_helper_crash_error("broker", process.status, paths) from None
 

@@ -19,6 +19,7 @@ from broker.common.runtime.paths import Paths
 from broker.wire.cluster.backup import AUDIT_EXPORT_FILE, DestroyParams, DestroyResult
 from broker.wire.json_files import decode_json
 from broker.wire.node import Membership
+from broker.wire.processes.helper_error import HelperProcessErrorOutput
 
 
 @click.command(cls=CommandWithGlobalOptions)
@@ -116,9 +117,7 @@ def _run_destroy_subprocess(ctx: CLIContext, params: DestroyParams) -> DestroyRe
     try:
         if process.status == 0:
             return msgspec.json.decode(process.output, type=DestroyResult)
-        raise msgspec.json.decode(
-            process.output, type=subprocesses.HelperProcessErrorOutput
-        ).to_exception()
+        raise msgspec.json.decode(process.output, type=HelperProcessErrorOutput).to_exception()
     except msgspec.MsgspecError, UnicodeDecodeError:
         raise subprocesses.build_helper_crash_error("broker", process.status, paths) from None
 

@@ -63,6 +63,7 @@ from broker.wire.hosts.invite import (
 from broker.wire.mesh_api import InviteTicket
 from broker.wire.monitoring.problems import ProblemCode
 from broker.wire.node import Membership
+from broker.wire.processes.helper_error import HelperProcessErrorOutput
 
 ALREADY_MEMBER = "is already a member of"
 ENROLL_MODULE = "workers.enroll"
@@ -450,9 +451,7 @@ def _confirm_fingerprint(ctx: CLIContext, home: NodeHome, params: Mapping[str, A
     probe = {"url": params["url"], "probe": True, "host": params["host"], "totp": "", "pin": ""}
     for message in _stream_enroll_messages(home, probe):
         if message.get("kind") == "fault":
-            raise msgspec.convert(
-                message, subprocesses.HelperProcessErrorOutput, strict=False
-            ).to_exception()
+            raise msgspec.convert(message, HelperProcessErrorOutput, strict=False).to_exception()
         if message.get("kind") == "fingerprint":
             ctx.screen.print_note(f"CA  sha256 {group_digits(str(message['pin']))}")
             ctx.screen.print_note(t"to compare, {Command('certmesh ca show', on='the CA')}")
@@ -490,9 +489,7 @@ def _run_enroll_subprocess(
             words = "  ".join(map(str, message.get("words", ())))
             ctx.screen.print_note(f"waiting for approval; verification phrase:  {words}")
     if last.get("kind") == "fault":
-        raise msgspec.convert(
-            last, subprocesses.HelperProcessErrorOutput, strict=False
-        ).to_exception()
+        raise msgspec.convert(last, HelperProcessErrorOutput, strict=False).to_exception()
     if last.get("kind") not in FINAL_MESSAGE_KINDS:
         raise subprocesses.build_helper_crash_error(ENROLL_MODULE, 0, home.paths)
     return last

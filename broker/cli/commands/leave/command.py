@@ -28,6 +28,7 @@ from broker.common.sentences import Command, Sentence, Wording, with_sudo
 from broker.wire.json_files import decode_json
 from broker.wire.monitoring.problems import ProblemCode
 from broker.wire.node import GetNode, Membership, NodeEndpoint, NodeView
+from broker.wire.processes.helper_error import HelperProcessErrorOutput
 
 ENROLL_MODULE = "workers.enroll"
 FORCEABLE_ERRORS = frozenset(
@@ -210,9 +211,7 @@ def _send_leave_request(ctx: CLIContext) -> None:
     ):
         last = message
     if last.get("kind") == "fault":
-        raise msgspec.convert(
-            last, subprocesses.HelperProcessErrorOutput, strict=False
-        ).to_exception()
+        raise msgspec.convert(last, HelperProcessErrorOutput, strict=False).to_exception()
     if last.get("kind") != "left":
         raise subprocesses.build_helper_crash_error(ENROLL_MODULE, 0, ctx.paths)
 

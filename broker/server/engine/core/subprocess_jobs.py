@@ -5,8 +5,9 @@ import sys
 
 import msgspec
 
-from broker.common.errors import ErrorCode, InternalError, StorageError, map_error_codes_to_classes
+from broker.common.errors import InternalError, StorageError
 from broker.common.runtime.paths import Paths
+from broker.wire.processes.helper_error import HelperProcessErrorOutput
 
 
 def run_broker_subcommand(
@@ -43,11 +44,10 @@ def run_broker_subcommand(
     if process.returncode == 0:
         return process.stdout
     try:
-        error = msgspec.json.decode(process.stdout, type=dict[str, str])
-        error_class = map_error_codes_to_classes()[ErrorCode(error["code"])]
-    except msgspec.MsgspecError, KeyError, ValueError:
+        error = msgspec.json.decode(process.stdout, type=HelperProcessErrorOutput)
+    except msgspec.MsgspecError, ValueError:
         stderr = process.stderr.decode(errors="replace")[-500:]
         raise InternalError(
             f"the {subcommand} subcommand exited with status {process.returncode}: {stderr}"
         ) from None
-    raise error_class(error["detail"], hint=error["hint"])
+    raise error.to_exception()
