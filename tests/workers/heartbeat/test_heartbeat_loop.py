@@ -33,6 +33,7 @@ from broker.wire.node import GetNode, NodeEndpoint
 from broker.wire.processes.timer import INTERVAL_VARIABLE
 from broker.wire.routes import mesh_routes
 from tests.support.mesh import gateway
+from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.polling import FOREVER_S, eventually
 from tests.support.sample_messages import make_sample_message
 from tests.support.stub_broker import StubBroker, make_unenrolled_node_view
@@ -401,11 +402,12 @@ def test_clock_skew_is_detected_and_logged_once(
     """Certificate validity depends on the clock."""
     fake_primary.table["POST", "/v1/heartbeat"] = lambda _: make_heartbeat_reply(skew_s=-60)
 
-    for _ in range(2):
-        heartbeat_loop.run_iteration(worker_context)
+    with install_fake_clock():
+        for _ in range(2):
+            heartbeat_loop.run_iteration(worker_context)
 
     (line,) = get_logged_event_fields(caplog, EventName.CLOCK_SKEW_DETECTED)
-    assert 58 <= line["ahead_s"] <= 62
+    assert line["ahead_s"] == 60
 
 
 def test_having_no_heartbeat_targets_is_logged_on_a_member_but_not_on_the_primary(

@@ -22,7 +22,7 @@ from broker.common.runtime.files import ensure_private_directory
 from broker.common.runtime.paths import Paths
 from broker.common.settings import shared
 from broker.common.settings.sections import Settings
-from broker.common.units import UnixSeconds
+from broker.common.units import HOUR_S, UnixSeconds
 from broker.server.rules.pki.crl import sign_crl
 from broker.wire.codec import decode_journal_record
 from broker.wire.console_api import HookRun
@@ -291,7 +291,7 @@ def test_doctor_reports_missing_and_failed_hooks(
         '[[hook]]\nname = "nginx"\ncommand = ["/no/such/program"]\n'
         '[[hook]]\nname = "db"\ncommand = ["true"]\n'
     )
-    at = UnixSeconds(wall_clock_s() - 60)
+    at = UnixSeconds(wall_clock_s() - 3 * HOUR_S)
     runs = [
         HookRun(at, "db", "renewed", 0, 0.1),
         HookRun(at, "db", "renewed", 1, 0.1, output="one\npermission denied\n"),
@@ -302,7 +302,7 @@ def test_doctor_reports_missing_and_failed_hooks(
     )
     finding = run_doctor_and_get_findings(certmesh)
     assert finding["hook nginx"]["detail"] == "program not found: /no/such/program"
-    assert finding["hook db"]["detail"].endswith('status 1, 60 s ago: "permission denied"')
+    assert finding["hook db"]["detail"].endswith('status 1, 3 h ago: "permission denied"')
     assert finding["hook db"]["hint"].endswith("hook test db")
     assert "hook removed" not in finding
 

@@ -83,8 +83,9 @@ def test_policy_change_applies_to_next_certificate_and_survives_crash(
 ) -> None:
     view = set_policy(broker, leaf_lifetime_s=10 * DAY_S, renew_at=0.25)
     assert view.changed == ("leaf_lifetime_s", "renew_at")
+    before = wall_clock_s()
     issued = enroll_host_by_invite(broker, "nas")
-    assert 10 * DAY_S - 5 <= issued.not_after - wall_clock_s() <= 10 * DAY_S
+    assert before <= issued.not_after - 10 * DAY_S <= wall_clock_s()
     assert issued.renew_at - wall_clock_s() < 0.3 * 10 * DAY_S
     broker.crash()
     assert get_policy(broker).policy == view.policy
