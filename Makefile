@@ -11,6 +11,7 @@
 #   JOBS              number of test processes (1 to 5, depending on the suite)
 #   HEAP_PYTHON       Python version (3.15) on which `make test-nodes` tests heap sharing
 #   SUITE, RUN        Debian release for `make debian`, and the targets to run in it
+#   WITHOUT           parts of contrib/services.sh that `make services` leaves out
 #   ARCH              amd64 or arm64 (this machine's) for `make deb`, `make rpm` and `make tar`
 #   REVISION          package revision (1); raise it to rebuild a version with newer components
 #   SIGNING_KEY       fingerprint of the GnuPG key for `make release`
@@ -32,6 +33,7 @@ ARCH :=
 REVISION := 1
 OUT :=
 PRIORITY :=
+WITHOUT :=
 BIN := $(VENV)/bin
 RUNTIME := $(VENV)/.ok
 DEV := $(VENV)/.dev-ok
@@ -192,7 +194,7 @@ image: ## build the container image certmesh:local with Docker, Podman or Builda
 
 .PHONY: services
 services: ## download nginx, HAProxy, Caddy and other test programs (needs apt)
-	@sh contrib/services.sh
+	@sh contrib/services.sh $(WITHOUT)
 	@sh contrib/axe.sh
 	@sh contrib/debs.sh docker.io docker-compose busybox-static avahi-daemon libnss-mdns
 

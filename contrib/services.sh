@@ -2,6 +2,7 @@
 # Downloads the outside programs that the tests run into the cache (contrib/cache.sh), and links ./.services
 # to them. Nothing is installed system-wide. Versions are pinned, except those of Debian's packages, because
 # its archive keeps only the current one. A part that fails makes the script fail, and the next run resumes there.
+# Usage: sh contrib/services.sh [PART ...]     Leaves out the parts that are named, such as step.
 set -eu
 cd "$(dirname "$0")/.."
 . contrib/cache.sh
@@ -109,6 +110,7 @@ flock 9
 status=0
 set +e
 for part in debian python traefik compose oidc step openssh "debs-$(dpkg-query --show | digest)"; do
+    case " $* " in *" $part "*) continue ;; esac
     test ! -e "$place/done/$part" || continue
     name=${part%-*}
     echo "downloading test programs (once): $name ..." >&2
