@@ -45,6 +45,9 @@ _PR_CAP_AMBIENT_CLEAR_ALL = 4
 _CAPABILITY_VERSION_3 = 0x20080522
 _WORD_BITS = 32
 
+_libc = ctypes.CDLL(None, use_errno=True)
+"""Loaded once, because each `CDLL` defines a class, and root drops some forty capabilities."""
+
 
 class RequiredPrivileges(msgspec.Struct, frozen=True):
     """The privileges that a process needs to keep.
@@ -120,15 +123,14 @@ def drop_privileges(required: RequiredPrivileges, paths: Paths, settings: Settin
 
 def drop_capabilities(keep: frozenset[int]) -> None:
     """Drop all capabilities except `keep` from this thread and from anything it starts."""
-    libc = ctypes.CDLL(None, use_errno=True)
     header = _CapHeader(_CAPABILITY_VERSION_3, 0)
     sets = (_CapData * 2)()
-    if libc.capget(ctypes.byref(header), sets) != 0:
+    if _libc.capget(ctypes.byref(header), sets) != 0:
         raise OSError(ctypes.get_errno(), "capget")
     if sets[0].effective & (1 << CAP_SETPCAP):
         for number in range(CAPABILITIES_MAX):
             # PR_CAPBSET_READ fails with EINVAL for capabilities that this kernel lacks.
-            if number not in keep and libc.prctl(_PR_CAPBSET_READ, number, 0, 0, 0) == 1:
+            if number not in keep and _libc.prctl(_PR_CAPBSET_READ, number, 0, 0, 0) == 1:
                 _prctl(_PR_CAPBSET_DROP, number)
     with contextlib.suppress(OSError):  # kernels before 4.3 have no ambient set
         _prctl(_PR_CAP_AMBIENT, _PR_CAP_AMBIENT_CLEAR_ALL)
@@ -137,7 +139,7 @@ def drop_capabilities(keep: frozenset[int]) -> None:
         part.permitted &= mask
         part.effective = part.permitted
         part.inheritable = 0
-    if libc.capset(ctypes.byref(header), sets) != 0:
+    if _libc.capset(ctypes.byref(header), sets) != 0:
         raise OSError(ctypes.get_errno(), "capset")
 
 
@@ -179,6 +181,5 @@ def _needs_cap_dac_override(path: Path) -> bool:
 
 
 def _prctl(option: int, value: int) -> None:
-    libc = ctypes.CDLL(None, use_errno=True)
-    if libc.prctl(option, value, 0, 0, 0) != 0:
+    if _libc.prctl(option, value, 0, 0, 0) != 0:
         raise OSError(ctypes.get_errno(), f"prctl({option}, {value})")
