@@ -26,6 +26,19 @@ if child == 0:
     run_in_process(sys.argv[1], sys.argv[2:], {"ONLY": "this", "PATH": os.environ["PATH"]})
 sys.exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
 """
+PEER_IDENTITY_PROGRAM = """
+import sys
+from workers.shared.supervisord.preload import PreloadedPrograms
+PreloadedPrograms.load()
+before = set(sys.modules)
+from workers.gateway.peer_identity import read_from_certificate
+decoded = {
+    "subject": [[("commonName", "birch")]],
+    "serialNumber": "01",
+    "notAfter": "Mar 10 15:57:51 2027 GMT",
+}
+print(read_from_certificate(b"", decoded, "127.0.0.2").host, *set(sys.modules) - before)
+"""
 THREAD_COUNT_PROGRAM = """
 import os
 from workers.shared.supervisord.preload import PreloadedPrograms
@@ -266,3 +279,11 @@ def test_program_missing_from_supervisord_conf_is_not_preloaded() -> None:
     arguments = [sys.executable, "-c", code, table]
     done = subprocess.run(arguments, capture_output=True, text=True, check=True, timeout=60)
     assert done.stdout.split() == ["workers.gateway", "False", "False"]
+
+
+@pytest.mark.long
+def test_identifying_a_peer_imports_nothing_after_preloading() -> None:
+    """An import in the gateway would copy shared pages."""
+    arguments = [sys.executable, "-c", PEER_IDENTITY_PROGRAM]
+    done = subprocess.run(arguments, capture_output=True, text=True, check=True, timeout=60)
+    assert done.stdout.split() == ["birch"]

@@ -3,6 +3,7 @@
 import hashlib
 import importlib
 import os
+import ssl
 import sys
 import warnings
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -79,6 +80,7 @@ class PreloadedPrograms(msgspec.Struct, frozen=True):
         except ImportError:
             return cls.from_files(frozenset(), ())
         parse_settings(apply_environment_overrides({}, {}), "")  # fill the per-type caches
+        ssl.cert_time_to_seconds("Jan  1 00:00:00 2000 GMT")  # the first call imports its parser
         paths = (getattr(module, "__file__", None) for module in tuple(sys.modules.values()))
         files = {file for file in paths if file} | list_loaded_shared_libraries()
         return cls.from_files(frozenset(programs), files)
