@@ -53,7 +53,11 @@ def host(node: RealNode) -> Iterator[AcmeClientHost]:
 def run_caddy(
     host: AcmeClientHost, sites: str | None = None, version: str = "caddy"
 ) -> Iterator[Path]:
-    """Start Caddy, with a new Caddyfile if `sites` is given, and let `systemctl` reload it."""
+    """Start Caddy, with a new Caddyfile if `sites` is given, and let `systemctl` reload it.
+
+    Before a restart, wait for its certificates. Debian's Caddy writes its storage in place, and
+    never recovers from an account key that a stop has left empty.
+    """
     program, workdir = find_program_or_skip_test(version), host.workdir
     caddyfile, admin = workdir / "etc/caddy/Caddyfile", workdir / "admin.sock"
     if sites is not None:
@@ -71,7 +75,11 @@ def run_caddy(
         ["env", f"HOME={workdir}", f"XDG_DATA_HOME={workdir}", *command], workdir / "log"
     ):
         eventually(admin.exists)
-        yield caddyfile
+        try:
+            yield caddyfile
+        except AssertionError as error:
+            error.add_note((workdir / "log").read_text())
+            raise
 
 
 def fetch(host: AcmeClientHost, name: str, port: int = HTTPS) -> str:
@@ -125,6 +133,8 @@ def test_caddy_gains_a_second_name_and_keeps_every_site(host: AcmeClientHost) ->
         before = read_tree(caddyfile.parent)
         host.run_shell_script(second)
         assert read_tree(caddyfile.parent) == before
+        wait_for_certificate(host, "c1.home.arpa")
+        wait_for_certificate(host, "c2.home.arpa")
     with run_caddy(host):
         eventually(lambda: fetch(host, "c1.home.arpa").endswith("edited"), within_s=60)
         eventually(lambda: fetch(host, "c2.home.arpa").endswith("new"), within_s=60)
@@ -163,6 +173,7 @@ def test_caddy_site_of_the_user_gets_a_certificate_by_the_advised_line(
         assert (result.returncode, caddyfile.read_text()) == (1, before)
         caddyfile.write_text(before.replace("tls internal", result.stderr.splitlines()[-1]))
         host.run_shell_script(script)
+        wait_for_certificate(host, "e.home.arpa")
     with run_caddy(host):
         eventually(lambda: fetch(host, "e.home.arpa").endswith("own"), within_s=60)
 
