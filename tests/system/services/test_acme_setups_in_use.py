@@ -56,7 +56,7 @@ def run_caddy(
     """Start Caddy, with a new Caddyfile if `sites` is given, and let `systemctl` reload it.
 
     Before a restart, wait for its certificates. Debian's Caddy writes its storage in place, and
-    never recovers from an account key that a stop has left empty.
+    cannot order with an empty account key, which a stop during that write could leave.
     """
     program, workdir = find_program_or_skip_test(version), host.workdir
     caddyfile, admin = workdir / "etc/caddy/Caddyfile", workdir / "admin.sock"
