@@ -22,7 +22,7 @@ STORED = (
 NOT_FOR_THE_READERS_SHELL = (
     # Files, pages and output for a package's scripts
     "broker/cli/commands/bugreport/",
-    "broker/cli/commands/cert/services/sites/templates.py",
+    "broker/common/proxy/templates.py",
     "broker/cli/commands/init/recovery_kit.py",
     "broker/cli/demo/",
     "broker/cli/service/removal.py",

@@ -24,13 +24,14 @@ from broker.cli.service.install import build_install_steps, build_uninstall_step
 from broker.cli.service.polkit import list_rule_files
 from broker.cli.service.service_conversion import convert_services
 from broker.cli.service.undoable_steps import UndoableStep, apply_steps_or_roll_back
-from broker.cli.service.unit import SystemdUnit, build_systemd_unit, is_systemd_running
+from broker.cli.service.unit import SystemdUnit, build_systemd_unit
 from broker.cli.ssh import guard
 from broker.cli.ssh.conversion import convert_ssh
 from broker.common import path_checks
 from broker.common.duration import Duration
 from broker.common.errors import ConflictError, MeshError
 from broker.common.host import distro
+from broker.common.host.systemd import is_systemd_running
 from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.files import ensure_private_directory
 from broker.common.runtime.paths import resolve_node_paths

@@ -13,12 +13,12 @@ import msgspec
 
 from broker.cli.api.client import APIClient
 from broker.cli.context import CLIContext
-from broker.cli.node.site_records import Bypass, SiteRecord
 from broker.cli.node.supervisor import SupervisedProgram, Supervisor
 from broker.cli.settings_backup import load_valid_part_of_settings
 from broker.common.clock import wall_clock_s
 from broker.common.deploy.service import ServiceDescription
 from broker.common.errors import MeshError, SettingsError, UnavailableError
+from broker.common.proxy.site_records import Bypass, SiteRecord
 from broker.common.runtime.paths import Paths, resolve_node_paths
 from broker.common.sentences import Sentence
 from broker.common.settings.loading import load_settings

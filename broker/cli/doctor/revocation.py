@@ -10,11 +10,11 @@ from broker.cli.doctor import health
 from broker.cli.doctor.ca_outage_tolerance import read_crls
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
-from broker.cli.node import site_records
 from broker.cli.node.subprocesses import build_helper_crash_error, run_python_module_in_subprocess
 from broker.cli.service import check_firewall
 from broker.cli.terminal.check_output import State
 from broker.cli.terminal.polling import poll_until_result_or_timeout
+from broker.common.proxy import site_records
 from broker.common.sentences import Command, Sentence, Wording, with_sudo
 from broker.common.settings.sections import HookSettings
 from broker.wire.console_api import CRLProbeReport, CRLProbeResult, CRLState

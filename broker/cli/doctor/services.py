@@ -9,7 +9,6 @@ import msgspec
 
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
-from broker.cli.node import site_records
 from broker.cli.node.certificates import fetch_chain, parse_peer_leaf, read_leaf_summary
 from broker.cli.node.privileges import ACCOUNT, run_as_root_if_started_as_root
 from broker.cli.node.timer import read_sync_timer_interval_s
@@ -24,6 +23,7 @@ from broker.common.display.formatting import short_serial
 from broker.common.display.health import is_listed_as_request
 from broker.common.errors import MalformedMessageError, PeerUnreachableError
 from broker.common.host import service_files
+from broker.common.proxy import site_records
 from broker.common.runtime import process_handle
 from broker.common.sentences import Command, Sentence, Wording, with_sudo
 from broker.common.settings.probe_target import parse_tls_probe_target

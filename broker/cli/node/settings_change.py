@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 
 from broker.cli.context import CLIContext
-from broker.cli.node import reload_plan, settings_file, site_records
+from broker.cli.node import reload_plan, settings_file
 from broker.cli.node.reload import (
     ReloadResult,
     apply_reload,
@@ -24,6 +24,7 @@ from broker.cli.settings_backup import back_up_settings
 from broker.cli.settings_storage import write_settings_file
 from broker.common import path_checks, sentences
 from broker.common.errors import ConflictError, MeshError, SettingsError
+from broker.common.proxy import site_records
 from broker.common.runtime import locks
 from broker.common.runtime.paths import resolve_node_paths
 from broker.common.sentences import Sentence, Wording

@@ -10,9 +10,10 @@ from broker.cli.node.system_tools import relocate_path_under_root, run_system_co
 from broker.cli.service import account
 from broker.cli.service.install import build_install_steps
 from broker.cli.service.undoable_steps import apply_steps_or_roll_back
-from broker.cli.service.unit import SystemdUnit, build_systemd_unit, is_systemd_running
+from broker.cli.service.unit import SystemdUnit, build_systemd_unit
 from broker.common import path_checks
 from broker.common.errors import ForbiddenError, InternalError, MeshError, SettingsError
+from broker.common.host.systemd import is_systemd_running
 from broker.common.sentences import Command, with_sudo
 
 INACTIVE_STATES = frozenset({"inactive", "failed"})

@@ -24,9 +24,9 @@ from broker.cli.node.system_tools import (
     relocate_path_under_root,
     run_system_command,
 )
-from broker.cli.service.unit import ROOT_VARIABLE, is_systemd_running
 from broker.common import errors, path_checks
 from broker.common.host import distro
+from broker.common.host.systemd import ROOT_VARIABLE, is_systemd_running
 from broker.common.runtime.files import write_atomic
 from broker.common.sentences import Command, Wording
 from broker.common.settings.sections import Settings

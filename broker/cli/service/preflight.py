@@ -11,9 +11,10 @@ from broker.cli.node.supervisor import Supervisor
 from broker.cli.node.system_tools import relocate_path_under_root
 from broker.cli.service import sandbox
 from broker.cli.service.control import awaits_conversion
-from broker.cli.service.unit import ACCOUNT, SystemdUnit, build_systemd_unit, is_systemd_running
+from broker.cli.service.unit import ACCOUNT, SystemdUnit, build_systemd_unit
 from broker.common import path_checks
 from broker.common.errors import ConflictError, SettingsError, UnavailableError
+from broker.common.host.systemd import is_systemd_running
 
 
 def check_and_build_unit(ctx: CLIContext, *, system: bool, every_s: int = 0) -> SystemdUnit:

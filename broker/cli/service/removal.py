@@ -11,7 +11,6 @@ from contextlib import suppress
 from pathlib import Path
 
 from broker.cli.context import SYSTEM_HOME
-from broker.cli.node import site_records
 from broker.cli.settings_backup import load_valid_part_of_settings
 from broker.cli.truststore.base import TrustStore
 from broker.cli.truststore.system import SystemStore, find_system_trust_store
@@ -20,6 +19,7 @@ from broker.common.deploy.service import list_configs
 from broker.common.errors import MeshError
 from broker.common.host import openssh
 from broker.common.host.service_files import SERVICES_DIR
+from broker.common.proxy import site_records
 from broker.common.runtime.paths import Paths, resolve_node_paths
 from broker.common.settings.sections import Settings
 from broker.common.text import abbreviate_list

@@ -17,17 +17,13 @@ from broker.cli.node import privileges
 from broker.cli.node.system_tools import relocate_path_under_root
 from broker.common import path_checks
 from broker.common.errors import ConflictError, SettingsError
-
-ROOT_VARIABLE = "CERTMESH_SERVICE_ROOT"
-"""An alternate root directory for all files, also passed to systemctl. For images and tests."""
+from broker.common.host.systemd import ROOT_VARIABLE
 
 ACCOUNT = privileges.ACCOUNT
 PACKAGED_PROGRAM = "/usr/lib/certmesh/bin/certmesh"
 PACKAGED_PYTHON = "/usr/lib/certmesh/bin/python3"
 SYSTEM_UNIT_DIR = Path("/etc/systemd/system")
 PACKAGE_UNIT_DIR = Path("/usr/lib/systemd/system")
-SYSTEMD_RUNTIME_DIR = Path("/run/systemd/system")
-"""Exists if the host was booted with systemd (sd_booted(3))."""
 
 _SAFE_PATH = re.compile(r"/[A-Za-z0-9/._@+-]+")
 """Paths with no characters that systemd would expand, split or unquote."""
@@ -143,11 +139,6 @@ class SystemdUnit(msgspec.Struct, frozen=True):
         except OSError:
             return False
         return any(f" --home {self.home} {command} " in text for command in ("up", "sync"))
-
-
-def is_systemd_running() -> bool:
-    """Return whether this host was booted with systemd."""
-    return os.path.isdir(os.environ.get(ROOT_VARIABLE, "") + str(SYSTEMD_RUNTIME_DIR))  # noqa: PTH112 (pathlib raises if access is denied)
 
 
 def build_systemd_unit(home: Path, *, system: bool) -> SystemdUnit:

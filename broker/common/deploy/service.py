@@ -77,6 +77,7 @@ class ServiceDescription(msgspec.Struct, frozen=True):
         unfinished: The command that has yet to write the site, after obtaining its certificate.
         paused_probes: The `probes` that wait for that command.
         has_list: The site admits only those on its list. Root's record of the site decides that.
+        is_exposed: The operator accepts that the application has other ways in than the site.
     """
 
     label: Host
@@ -111,6 +112,7 @@ class ServiceDescription(msgspec.Struct, frozen=True):
     unfinished: Text = ""
     paused_probes: tuple[Text, ...] = ()
     has_list: bool = False
+    is_exposed: bool = False
 
     @classmethod
     def start(cls, label: str) -> Self:
@@ -213,6 +215,7 @@ class ServiceDescription(msgspec.Struct, frozen=True):
             backend=self.backend,
             networks=self.networks,
             has_list=self.has_list,
+            is_exposed=self.is_exposed,
         )
 
 

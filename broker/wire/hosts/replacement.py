@@ -38,6 +38,7 @@ class ServiceSetup(Body, frozen=True, omit_defaults=True):
     backend: ids.Text = ""
     networks: Annotated[tuple[ids.Text, ...], Meta(max_length=NETWORKS_MAX)] = ()
     has_list: bool = False
+    is_exposed: bool = False
 
 
 class ReplacementStep(Body, frozen=True):

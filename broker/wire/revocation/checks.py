@@ -13,6 +13,15 @@ MEMBER_PREFIX = "member:"
 """Marks a member's name, so that a host cannot pass for a former guest with the same name."""
 VERDICT_HEADER = "Certmesh-Check"
 """The response header that says why the check refused a request."""
+ADMITTED = "admitted"
+"""Its value for a request that may pass. A proxy takes no answer without it for the check's."""
+PROOF_HEADER = "Certmesh-Proof"
+"""Marks the question of an nginx or Traefik guard that cannot test `VERDICT_HEADER` by itself."""
+NGINX_ADMITTED_STATUS = 418
+CLIENT_HEADER = "Certmesh-Client"
+"""The address and port from which a proxy got a request, with a space between them."""
+UPGRADE_HEADER = "Certmesh-Upgrade"
+"""The client's `Upgrade` header, as a proxy passes it to the check."""
 CHECKING_NODES_MAX = 200
 SITES_MAX = 200
 

@@ -10,8 +10,8 @@ from click.testing import CliRunner
 
 from broker.cli.api import client
 from broker.cli.root_command import root
-from broker.cli.service.unit import ROOT_VARIABLE
 from broker.common.clock import boottime_ms
+from broker.common.host.systemd import ROOT_VARIABLE
 from broker.common.runtime.paths import Paths
 from tests.broker.cli.fake_systemd import FakeSystemdMachine
 from tests.broker.cli.output_schema import validate_json_output

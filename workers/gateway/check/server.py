@@ -19,7 +19,7 @@ from broker.common.sealed_lists import HostLists
 from broker.common.settings.sections import Settings
 from broker.wire.revocation.checks import VERDICT_HEADER, CheckState, GetCheckState
 from broker.wire.revocation.site_lists import GetSiteLists, SiteListsReply
-from workers.gateway.check import admission, refusal_page
+from workers.gateway.check import admission, proof, refusal_page
 from workers.gateway.check.asked_sites import AskedSites
 from workers.gateway.trust_page.ocsp_routes import build_ocsp_routes
 from workers.shared.httpserver.connection import Connection, make_response_with_default_headers
@@ -37,7 +37,6 @@ KEEPALIVE_S = 150.0
 HEADER_LINE_BYTES = 65_536
 HEADER_COUNT = 256
 """Caddy passes on the client's headers, and its URL twice."""
-USER_HEADER = "Remote-User"
 USER_HEADER_ALIAS = "Remote_User"
 """CGI and WSGI applications take it for `Remote-User`, but the proxy does not replace it."""
 
@@ -143,9 +142,7 @@ class RevocationCheck:
             name = self._checker.admit(site, values, wall_clock_s())
         except admission.RefusedError as error:
             return self._refuse(site, error.verdict)
-        return web.Response(
-            headers={USER_HEADER: name, "Cache-Control": "no-store", "Server": "certmesh"}
-        )
+        return proof.build_admission(request, site.proxy, name)
 
     def _refuse(self, site: admission.Site, verdict: admission.Verdict) -> web.Response:
         status = HTTPStatus.SERVICE_UNAVAILABLE if verdict == "no-crl" else HTTPStatus.FORBIDDEN

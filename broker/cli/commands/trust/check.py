@@ -11,7 +11,6 @@ from pathlib import Path
 import click
 import msgspec
 
-from broker.cli.commands.cert.services import server_config
 from broker.cli.commands.trust import proxy_container, proxy_service, shared_port, site_list
 from broker.cli.context import CLIContext
 from broker.cli.node.confirm_mesh_destruction import load_own_membership
@@ -28,7 +27,7 @@ from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.common import path_checks
 from broker.common.display import proxy_configs
 from broker.common.errors import ConflictError, MeshError
-from broker.common.host import listeners
+from broker.common.host import listeners, server_config
 from broker.common.host.addresses import is_on_internal_bridge
 from broker.common.runtime.exit_codes import Exit
 from broker.common.sentences import with_sudo

@@ -160,10 +160,12 @@ RULES: Mapping[str, ProblemRule] = {
     Code.CERTIFICATE_UNUSABLE: ProblemRule(
         "error", "node", AlertAfter(group="certificate"), "certmesh doctor"
     ),
+    Code.CHECK_AVOIDABLE: ProblemRule("error", "mesh", AlertAfter(), "certmesh doctor"),
     Code.CHECK_BYPASSED: ProblemRule(
         "error", "node", AlertAfter(per_subject=False), "certmesh doctor"
     ),
     Code.CHECK_DOWN: ProblemRule("error", "node", _PROCESS, "certmesh doctor"),
+    Code.CHECK_LABEL_REUSED: ProblemRule("error", "mesh", AlertAfter(), "certmesh person list"),
     Code.CHECK_OUTDATED: ProblemRule(
         "warning", "mesh", _NOT_ENFORCED, "certmesh doctor", on_subject=True
     ),
@@ -326,6 +328,10 @@ RULES: Mapping[str, ProblemRule] = {
         "warning", "mesh", "served.mismatch", "certmesh cert list", on_subject=True
     ),
     Code.SETTINGS_INVALID: ProblemRule("warning", "node", AlertAfter(), "certmesh config validate"),
+    Code.SITE_BROKEN: ProblemRule("warning", "mesh", AlertAfter(), "certmesh doctor"),
+    Code.SITE_GUARD_UNSAFE: ProblemRule("error", "mesh", AlertAfter(), "certmesh cert rewrite"),
+    Code.SITE_LIST_LOST: ProblemRule("warning", "mesh", AlertAfter(), "certmesh person restore"),
+    Code.SITE_RELAYED: ProblemRule("warning", "mesh", AlertAfter(), "certmesh doctor"),
     Code.SSH_CA_REVOKED: ProblemRule(
         "warning",
         "mesh",
@@ -380,7 +386,6 @@ COMMAND_WARNINGS = frozenset(
         Code.CA_CONSTRAINTS_CRITICAL,
         Code.CA_NOT_CROSS_SIGNED,
         Code.CHANGE_UNREPLICATED,
-        Code.CHECK_AVOIDABLE,
         Code.CHECK_CONTAINER_UNKNOWN,
         Code.CHECK_DISABLED,
         Code.CHECK_EXPOSED,

@@ -17,10 +17,11 @@ from broker.cli.commands.leave.cleanup import (
     write_leave_marker,
 )
 from broker.cli.service import root_helper
-from broker.cli.service.unit import ROOT_VARIABLE, build_systemd_unit
+from broker.cli.service.unit import build_systemd_unit
 from broker.common.deploy.service import ServiceDescription
 from broker.common.errors import ConflictError
 from broker.common.host.service_files import SERVICES_DIR
+from broker.common.host.systemd import ROOT_VARIABLE
 from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.paths import Paths
 from broker.common.units import UnixSeconds

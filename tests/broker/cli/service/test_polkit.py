@@ -21,10 +21,10 @@ from broker.cli.service.polkit import (
     get_rule_file_path,
     list_rule_files,
 )
-from broker.cli.service.unit import ROOT_VARIABLE
 from broker.cli.ssh import install
 from broker.common.errors import ConflictError
 from broker.common.host import distro, sshd
+from broker.common.host.systemd import ROOT_VARIABLE
 from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.paths import Paths
 from broker.common.sentences import Command

@@ -15,9 +15,9 @@ from types import SimpleNamespace
 import pytest
 
 from broker.cli.service.polkit import get_rule_file_path
-from broker.cli.service.unit import ROOT_VARIABLE
 from broker.cli.ssh.install import POLKIT_RULE
 from broker.common.host import openssh, sshd
+from broker.common.host.systemd import ROOT_VARIABLE
 from broker.common.runtime.exit_codes import Exit
 from tests.broker.cli.fake_systemd import FakeSystemdMachine
 from tests.support.cli.cli_runner import COMMAND, Certmesh, CommandResult

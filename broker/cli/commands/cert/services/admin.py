@@ -10,7 +10,6 @@ from broker.cli.api.client import APIClient
 from broker.cli.commands.cert.services import certs, dns, saved_options, site_rows
 from broker.cli.commands.device.output import print_step_after_grant
 from broker.cli.context import CLIContext
-from broker.cli.node import site_records
 from broker.cli.options import DURATION, CommandWithGlobalOptions, pass_session, share_option
 from broker.cli.revocation import enforcement
 from broker.cli.revocation import options as revoking
@@ -22,6 +21,7 @@ from broker.common.display.formatting import format_rfc3339
 from broker.common.display.services import build_revocation_error, describe_revocation, format_names
 from broker.common.duration import Duration, format_due_in, format_duration_floor
 from broker.common.errors import ConflictError, NotFoundError
+from broker.common.proxy import site_records
 from broker.common.runtime.exit_codes import Exit
 from broker.common.sentences import Command
 from broker.common.text import abbreviate_list

@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 from msgspec.structs import replace
 
-from broker.cli.commands.cert.services import certs, container_program, container_user
+from broker.cli.commands.cert.services import certs, container_user
 from broker.cli.commands.cert.services.presets import Instructions
 from broker.cli.context import CLIContext
 from broker.cli.node.privileges import run_as_root_if_started_as_root
@@ -21,7 +21,7 @@ from broker.common.deploy.messages import Destination
 from broker.common.deploy.service import ServiceDescription
 from broker.common.duration import Duration
 from broker.common.errors import ConflictError, ForbiddenError
-from broker.common.host import listeners
+from broker.common.host import container_program, listeners
 from broker.common.sentences import Sentence, Wording, with_sudo
 from broker.common.settings.probe_target import LOCAL_HOST, parse_tls_probe_target
 

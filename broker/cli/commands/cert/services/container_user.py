@@ -7,12 +7,12 @@ import tarfile
 
 import click
 
-from broker.cli.commands.cert.services.container_program import Process, map_to_host
 from broker.cli.context import CLIContext
 from broker.common.deploy import commands, containers, units
 from broker.common.deploy.containers import Container
 from broker.common.deploy.messages import Destination
 from broker.common.deploy.service import ServiceDescription
+from broker.common.host.container_program import Process, map_to_host
 from broker.common.host.service_files import resolve_user_and_group
 from broker.common.sentences import Sentence, Wording, with_sudo
 

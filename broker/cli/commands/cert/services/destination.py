@@ -12,14 +12,13 @@ import click
 from msgspec.structs import replace
 
 from broker.cli.context import CLIContext
-from broker.cli.node import site_records
 from broker.cli.node.certificates import summarize_file
 from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.node.system_tools import run_system_command
 from broker.cli.service import root_helper
 from broker.cli.service.polkit import get_hook_user_name
 from broker.cli.service.undoable_steps import UndoableStep, apply_steps_or_roll_back
-from broker.cli.service.unit import build_systemd_unit, is_systemd_running
+from broker.cli.service.unit import build_systemd_unit
 from broker.common.deploy import files, programs
 from broker.common.deploy.messages import Destination, Source
 from broker.common.deploy.service import ServiceDescription, list_configs
@@ -35,6 +34,8 @@ from broker.common.host.service_files import (
     UNCHANGED_ID,
     resolve_user_and_group,
 )
+from broker.common.host.systemd import is_systemd_running
+from broker.common.proxy import site_records
 from broker.common.runtime.unsafe_dirs import read_file_in_untrusted_directory
 from broker.common.sentences import with_sudo
 from broker.wire.monitoring.problems import ProblemCode

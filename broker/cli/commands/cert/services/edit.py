@@ -24,7 +24,6 @@ from broker.cli.commands.cert.services import (
 )
 from broker.cli.commands.cert.services import container as service_container
 from broker.cli.context import CLIContext
-from broker.cli.node import site_records
 from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.probe_option import NO_PROBE
@@ -36,6 +35,7 @@ from broker.common.deploy.messages import Destination, Source
 from broker.common.deploy.service import ServiceDescription
 from broker.common.deploy.sites import read_sites
 from broker.common.errors import ConflictError, ForbiddenError, NotFoundError
+from broker.common.proxy import site_records
 from broker.common.sentences import Command, Sentence, Wording
 
 _UNSET: dict[str, tuple[str, object]] = {

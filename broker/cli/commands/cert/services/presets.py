@@ -16,19 +16,14 @@ import click
 import msgspec
 from msgspec.structs import replace
 
-from broker.cli.commands.cert.services import (
-    proxy_advice,
-    server_config,
-    setup_script,
-    virtual_hosts,
-)
+from broker.cli.commands.cert.services import proxy_advice, setup_script, virtual_hosts
 from broker.cli.node.system_tools import TOOL_PATH
 from broker.common import path_checks
 from broker.common.deploy import units
 from broker.common.deploy.service import ServiceDescription
 from broker.common.duration import Duration
 from broker.common.errors import NotFoundError
-from broker.common.host import distro, listeners
+from broker.common.host import distro, listeners, server_config
 from broker.common.sentences import Command, Sentence, Wording
 from broker.common.settings.probe_target import parse_tls_probe_target
 from broker.wire.hostname import is_dns_name

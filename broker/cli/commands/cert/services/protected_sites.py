@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from broker.cli.api import site_list
 from broker.cli.context import CLIContext
-from broker.cli.node.settings_change import change_settings
+from broker.cli.node.settings_change import change_settings, print_settings_change_notes
 from broker.common.display.proxy_configs import get_service_label
 from broker.common.errors import MeshError
 from broker.common.sentences import Command, on_host
@@ -54,6 +54,14 @@ def list_removed(sites: Sequence[str], removed: Sequence[str], kept: Sequence[st
 
 def print_ended(ctx: CLIContext, shown: str) -> None:
     ctx.screen.print_note(f"this host no longer tests that {shown} refuses revoked clients")
+
+
+def update(ctx: CLIContext, old: Sequence[str], new: Sequence[str]) -> None:
+    """Have the node test a site's names, which also tells the primary that it asks its list."""
+    sites = ctx.settings.check.sites
+    if added := [url for url in new if url not in sites]:
+        print_settings_change_notes(ctx, change_settings(ctx, {"check.sites": [*sites, *added]}))
+    end(ctx, [url for url in old if url not in new])
 
 
 def end(ctx: CLIContext, sites: list[str]) -> None:

@@ -8,8 +8,8 @@ from collections.abc import Iterator, Sequence
 from itertools import takewhile
 from pathlib import Path
 
-from broker.cli.commands.cert.services import server_config
 from broker.common import path_checks
+from broker.common.host import server_config
 
 HTTPS_PORT = 443
 _CADDY_TOKEN = re.compile(r'"(?:\\.|[^"\\])*"|`[^`]*`|\S+|\n')

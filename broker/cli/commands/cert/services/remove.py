@@ -8,7 +8,6 @@ from broker.cli.api import service_grants, site_list
 from broker.cli.commands.cert.services import destination, protected_sites
 from broker.cli.commands.cert.services.certs import ServiceFiles, list_protected_sites
 from broker.cli.context import CLIContext
-from broker.cli.node import site_records
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.revocation import enforcement
 from broker.cli.revocation import options as revoking
@@ -17,6 +16,7 @@ from broker.common.deploy.service import ServiceDescription
 from broker.common.display.services import build_revocation_error
 from broker.common.duration import Duration
 from broker.common.errors import NotFoundError, NotPrimaryError
+from broker.common.proxy import site_records
 from broker.common.runtime.exit_codes import Exit
 from broker.common.sentences import Command
 from broker.wire.hostname import is_dns_name

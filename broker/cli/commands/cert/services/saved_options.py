@@ -6,11 +6,11 @@ from collections.abc import Sequence
 from msgspec.structs import asdict, replace
 
 from broker.cli.context import CLIContext
-from broker.cli.node import site_records
 from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.service import root_helper
 from broker.common.deploy import add_command
 from broker.common.deploy.service import ServiceDescription
+from broker.common.proxy import site_records
 from broker.common.sentences import Wording
 
 _CONFIG_FIELDS = {"directory": "place", "timeout_ms": "hook_timeout_ms", "command": "root_command"}

@@ -7,14 +7,14 @@ from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 
-from broker.cli.commands.cert.services import server_config
-from broker.cli.node import site_records
 from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.common import path_checks
 from broker.common.deploy import containers, programs
 from broker.common.deploy.service import ServiceDescription
 from broker.common.deploy.units import ReloadError
+from broker.common.host import server_config
 from broker.common.host.tls_probe import fetch_certificate_chain
+from broker.common.proxy import site_records
 from broker.common.settings.probe_target import parse_tls_probe_target
 
 CONFIG_ROOT = Path("/etc")

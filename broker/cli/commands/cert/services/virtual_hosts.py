@@ -10,7 +10,7 @@ from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Literal, NamedTuple
 
-from broker.cli.commands.cert.services.server_config import ConfigFile
+from broker.common.host.server_config import ConfigFile
 from broker.wire.hostname import is_dns_name
 
 Syntax = Literal["nginx", "apache"]

@@ -7,11 +7,12 @@ import tarfile
 import click
 import pytest
 
-from broker.cli.commands.cert.services import container, container_program, container_user
+from broker.cli.commands.cert.services import container, container_user
 from broker.common.deploy import container_lookup, containers, programs
 from broker.common.deploy.containers import Binding, Config, Container, HostConfig, Mount, State
 from broker.common.deploy.messages import Destination
 from broker.common.errors import ConflictError, NotFoundError
+from broker.common.host import container_program
 
 RECORDED = Destination("/srv/tls", "77", container="blog-web-1", engine="/usr/bin/docker")
 

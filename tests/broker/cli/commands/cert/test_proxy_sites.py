@@ -12,29 +12,25 @@ from msgspec.structs import replace
 
 from broker.cli.commands.cert.services import certs, changes, presets
 from broker.cli.commands.cert.services.sites import (
-    answers,
     defaults,
     guard,
     messages,
-    nginx_syntax,
     options,
     planning,
-    process,
     publishing,
     stale_addresses,
-    templates,
     transaction,
 )
-from broker.cli.commands.cert.services.sites.caddy import Caddy
-from broker.cli.commands.cert.services.sites.configuration import Route
-from broker.cli.commands.cert.services.sites.nginx import Nginx
 from broker.cli.doctor import services as doctor
-from broker.cli.node import site_records
-from broker.cli.node.site_records import SiteRecord, Trial
 from broker.common.deploy import add_command, units
 from broker.common.deploy.service import ServiceDescription
 from broker.common.display import proxy_configs
 from broker.common.errors import ConflictError, NameNotAllowedError, NotFoundError
+from broker.common.proxy import answers, nginx_syntax, process, site_records, templates
+from broker.common.proxy.caddy import Caddy
+from broker.common.proxy.configuration import Route
+from broker.common.proxy.nginx import Nginx
+from broker.common.proxy.site_records import SiteRecord, Trial
 from broker.common.runtime.exit_codes import Exit
 from broker.common.sentences import Command
 from broker.common.settings.sections import DEFAULT_NETWORKS

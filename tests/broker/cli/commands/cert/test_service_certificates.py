@@ -13,7 +13,6 @@ from broker.cli.api import client
 from broker.cli.commands.cert.services import certs
 from broker.cli.commands.cert.services.certs import ServiceFiles
 from broker.cli.root_command import root
-from broker.cli.service.unit import ROOT_VARIABLE
 from broker.common.deploy import files
 from broker.common.deploy.service import (
     STATUS_FILE,
@@ -24,6 +23,7 @@ from broker.common.deploy.service import (
 )
 from broker.common.errors import NotPrimaryError
 from broker.common.host.service_files import SERVICES_DIR
+from broker.common.host.systemd import ROOT_VARIABLE
 from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.paths import Paths
 from broker.wire.base import Ack

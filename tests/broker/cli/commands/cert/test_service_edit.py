@@ -13,13 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 from broker.cli.api import service_grants
-from broker.cli.commands.cert.services import (
-    container,
-    container_program,
-    deployment,
-    destination,
-    edit,
-)
+from broker.cli.commands.cert.services import container, deployment, destination, edit
 from broker.cli.commands.cert.services.certs import ServiceFiles
 from broker.cli.service import (
     hook_problems,
@@ -32,6 +26,7 @@ from broker.common.deploy.containers import Container, State
 from broker.common.deploy.messages import Destination
 from broker.common.deploy.sites import SITES_FILE, Site
 from broker.common.errors import NotFoundError
+from broker.common.host import container_program
 from broker.common.runtime.exit_codes import Exit
 from broker.common.sentences import Command
 from broker.wire.certificates.guests import ServiceReleased

@@ -9,12 +9,13 @@ from msgspec.structs import replace
 from broker.cli.api import site_list
 from broker.cli.commands.cert.services import protected_sites
 from broker.cli.commands.cert.services.changes import SiteResult
-from broker.cli.commands.cert.services.sites import answers, guard, planning, templates, transaction
-from broker.cli.node import settings_change, site_records
-from broker.cli.node.site_records import SiteRecord, Trial
+from broker.cli.commands.cert.services.sites import guard, listing, planning, transaction
+from broker.cli.node import settings_change
 from broker.common.deploy import add_command
 from broker.common.deploy.service import ServiceDescription
 from broker.common.errors import ConflictError, PeerUnreachableError
+from broker.common.proxy import answers, site_records, templates
+from broker.common.proxy.site_records import SiteRecord, Trial
 from broker.common.runtime.exit_codes import Exit
 from broker.wire.people.sites import Visitor
 from broker.wire.reasons import Reason
@@ -159,7 +160,7 @@ def test_new_guard_with_another_list_needs_attention(ctx, old, asked, differs):
     ctx.create_api_client().post().visitors = (Visitor("anna"),)
     result = SiteResult((), "nginx", "app:80", "/f", is_changed=True)
     plan = planning.Plan(None, old, GUARDED, Trial("y"))
-    assert guard.add_list(ctx, plan, result, "nas", asked).has_other_list == differs
+    assert listing.add_list(ctx, plan, result, "nas", asked).has_other_list == differs
 
 
 def test_removing_a_service_empties_its_list(real_mesh, certmesh):

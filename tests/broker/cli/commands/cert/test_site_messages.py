@@ -9,10 +9,11 @@ import pytest
 
 from broker.cli.commands.cert.services import output
 from broker.cli.commands.cert.services.changes import SiteResult
-from broker.cli.commands.cert.services.sites import answers, messages, process
+from broker.cli.commands.cert.services.sites import messages
 from broker.common.deploy.containers import Config, Container, State
 from broker.common.display.name_resolution import NameResolution
 from broker.common.host import listeners
+from broker.common.proxy import answers, process
 from broker.common.runtime.exit_codes import Exit
 from broker.wire.certificates.deployments import DeploymentReport
 

@@ -7,12 +7,11 @@ from msgspec.structs import replace
 
 from broker.cli.commands.cert.services import certs
 from broker.cli.commands.cert.services import container as service_container
-from broker.cli.commands.cert.services.sites import process
 from broker.cli.context import CLIContext
-from broker.cli.node import site_records
 from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.common.deploy.service import ServiceDescription
 from broker.common.errors import ConflictError, ForbiddenError
+from broker.common.proxy import process, site_records
 from broker.common.sentences import with_sudo
 from broker.common.settings.probe_target import normalize_probe_target
 

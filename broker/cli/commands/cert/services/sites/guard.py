@@ -10,23 +10,23 @@ from http import HTTPStatus
 import click
 
 from broker.cli.api import site_list
-from broker.cli.commands.cert.services import protected_sites
 from broker.cli.commands.cert.services.changes import SiteResult
-from broker.cli.commands.cert.services.sites import answers, options, process, transaction
-from broker.cli.commands.cert.services.sites.configuration import Configuration, Route
-from broker.cli.commands.cert.services.sites.planning import Admission, Plan
-from broker.cli.commands.cert.services.sites.process import Proxy
-from broker.cli.commands.cert.services.sites.templates import HTTPS_PORT
+from broker.cli.commands.cert.services.sites import options, transaction
+from broker.cli.commands.cert.services.sites.planning import Plan
 from broker.cli.context import CLIContext
-from broker.cli.node import container_gateway, site_records
+from broker.cli.node import container_gateway
 from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.node.settings_change import change_settings, print_settings_change_notes
-from broker.cli.node.site_records import Bypass, SiteRecord
 from broker.cli.service import check_socket, control
 from broker.common import path_checks
 from broker.common.deploy import containers
 from broker.common.deploy.service import ServiceDescription
 from broker.common.errors import ConflictError, MeshError
+from broker.common.proxy import answers, process, site_records
+from broker.common.proxy.configuration import Configuration, Route
+from broker.common.proxy.process import Proxy
+from broker.common.proxy.site_records import Bypass, SiteRecord
+from broker.common.proxy.templates import HTTPS_PORT
 from broker.common.sentences import with_sudo
 from broker.common.settings.advertised_addresses import (
     WILDCARD_ADDRESSES,
@@ -151,33 +151,3 @@ def _start_check(ctx: CLIContext, address: str) -> None:
     if unit is not None and unit.system:
         with suppress(MeshError, OSError), run_as_root_if_started_as_root():
             check_socket.update(unit, address)  # the check also works without
-
-
-def end_list(ctx: CLIContext, plan: Plan, admission: Admission, host: str) -> None:
-    """Empty the list of a site that `--unset allow` has opened."""
-    if admission.ends_list and not admission.check:
-        protected_sites.empty_list(ctx, plan.new.label, host, is_expected=bool(plan.old.check))
-
-
-def add_list(
-    ctx: CLIContext, plan: Plan, site: SiteResult, host: str, allowed: tuple[str, ...]
-) -> SiteResult:
-    """Add to a result whom the site admits now, and the advice for those whom it does not."""
-    if not plan.new.check:
-        return site
-    visitors = site_list.fetch(ctx.create_api_client(), plan.new.label)
-    asked = () if plan.starts_list and visitors is None else allowed
-    name = f"{plan.new.label}@{host}"
-    advice = list(site_list.iter_advice(name, visitors, asked))
-    if plan.starts_list and site_list.differs(visitors, asked):
-        advice += site_list.iter_surplus_advice(name, visitors, asked)
-        site = site._replace(has_other_list=True)
-    return site._replace(has_list=True, visitors=visitors, advice=tuple(advice))
-
-
-def update_tests(ctx: CLIContext, old: SiteRecord, new: SiteRecord) -> None:
-    """Have the node test the site's names, which also tells the primary that it asks its list."""
-    sites = ctx.settings.check.sites
-    if added := [url for url in new.tested if url not in sites]:
-        print_settings_change_notes(ctx, change_settings(ctx, {"check.sites": [*sites, *added]}))
-    protected_sites.end(ctx, [url for url in old.tested if url not in new.tested])

@@ -10,15 +10,16 @@ from pathlib import Path
 
 from broker.cli.commands.cert.services.changes import SiteResult
 from broker.cli.commands.cert.services.container import SELINUX
-from broker.cli.commands.cert.services.sites import answers, nginx, options, templates
-from broker.cli.commands.cert.services.sites.configuration import Configuration, Route
+from broker.cli.commands.cert.services.sites import options
 from broker.cli.commands.cert.services.sites.planning import Plan
-from broker.cli.commands.cert.services.sites.process import Proxy
-from broker.cli.commands.cert.services.sites.templates import HTTPS_PORT
 from broker.cli.context import CLIContext
-from broker.cli.node.site_records import SiteRecord
 from broker.common import path_checks
 from broker.common.host import listeners
+from broker.common.proxy import answers, nginx, templates
+from broker.common.proxy.configuration import Configuration, Route
+from broker.common.proxy.process import Proxy
+from broker.common.proxy.site_records import SiteRecord
+from broker.common.proxy.templates import HTTPS_PORT
 from broker.common.runtime.exit_codes import Exit
 from broker.common.sentences import Command, Sentence, Wording, with_sudo
 from broker.common.settings.advertised_addresses import join_host_port, split_host_and_port

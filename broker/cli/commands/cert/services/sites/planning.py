@@ -10,18 +10,18 @@ from typing import NamedTuple
 import click
 from msgspec.structs import replace
 
-from broker.cli.commands.cert.services.sites import process, templates, transaction
-from broker.cli.commands.cert.services.sites.configuration import Configuration
-from broker.cli.commands.cert.services.sites.process import Proxy, ProxyError
-from broker.cli.commands.cert.services.sites.templates import HTTP_PORT, HTTPS_PORT, Site
+from broker.cli.commands.cert.services.sites import transaction
 from broker.cli.context import SETTINGS_FILE, CLIContext
-from broker.cli.node import site_records
-from broker.cli.node.site_records import SiteRecord, Trial
 from broker.cli.terminal.usage_error import UsageError
 from broker.common import path_checks
 from broker.common.deploy import add_command
 from broker.common.deploy.service import ServiceDescription
 from broker.common.errors import ConflictError
+from broker.common.proxy import process, site_records, templates
+from broker.common.proxy.configuration import Configuration
+from broker.common.proxy.process import Proxy, ProxyError
+from broker.common.proxy.site_records import SiteRecord, Trial
+from broker.common.proxy.templates import HTTP_PORT, HTTPS_PORT, Site
 from broker.common.sentences import Command, with_sudo
 from broker.common.settings.advertised_addresses import split_host_and_port
 from broker.common.settings.validation import is_loopback
@@ -107,6 +107,7 @@ def build(
         container=config.container,
         engine=config.engine,
         check=admission.check,
+        is_exposed=config.is_exposed,
         tested=tuple(f"tcp://{name}:{port}" for name in names if admission.check),
     )
     _require_no_loop(proxy, config.backend)

@@ -13,26 +13,26 @@ import click
 from msgspec.structs import replace
 
 from broker.cli.api import service_grants
-from broker.cli.commands.cert.services import deployment
+from broker.cli.commands.cert.services import deployment, protected_sites
 from broker.cli.commands.cert.services.certs import ServiceFiles
 from broker.cli.commands.cert.services.changes import ServiceChange, SiteResult
 from broker.cli.commands.cert.services.sites import (
     guard,
+    listing,
     messages,
     options,
     planning,
     stale_addresses,
-    templates,
     transaction,
 )
-from broker.cli.commands.cert.services.sites.process import ProxyError
 from broker.cli.context import CLIContext
-from broker.cli.node import site_records
 from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.terminal import interrupts
 from broker.common import sentences
 from broker.common.deploy.service import ServiceDescription
 from broker.common.errors import ConflictError, MeshError, NotPrimaryError, StorageError
+from broker.common.proxy import site_records, templates
+from broker.common.proxy.process import ProxyError
 from broker.common.sentences import Sentence
 from broker.wire import released_wording
 from broker.wire.hostname import is_dns_name
@@ -106,9 +106,9 @@ def apply(
                 if is_new:
                     _take_back(ctx, service)
                 raise
-        guard.end_list(ctx, plan, admission, service.host)
+        listing.end_list(ctx, plan, admission, service.host)
         site = site._replace(is_first=is_new or not plan.old.text)
-        site = guard.add_list(ctx, plan, site, service.host, change.allowed)
+        site = listing.add_list(ctx, plan, site, service.host, change.allowed)
         site = guard.add_bypasses(ctx, plan, site, bypasses)
         return deployment.apply(ctx, service, config, change._replace(site=site))
 
@@ -274,7 +274,7 @@ def _write_site(
             remarks=messages.list_remarks(proxy, plan.new),
         )
         result = messages.add_relay_remark(ctx, proxy, plan.new, admission.networks, result)
-    guard.update_tests(ctx, plan.old, plan.new)
+    protected_sites.update(ctx, plan.old.tested, plan.new.tested)
     return result
 
 

@@ -6,18 +6,12 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from broker.cli.commands.cert.services import protected_sites
-from broker.cli.commands.cert.services.sites import (
-    defaults,
-    messages,
-    process,
-    publishing,
-    transaction,
-)
-from broker.cli.commands.cert.services.sites.process import ProxyError
+from broker.cli.commands.cert.services.sites import defaults, messages, publishing, transaction
 from broker.cli.context import CLIContext
-from broker.cli.node import site_records
 from broker.cli.node.privileges import run_as_root_if_started_as_root
-from broker.cli.node.site_records import SiteRecord, Trial
+from broker.common.proxy import process, site_records
+from broker.common.proxy.process import ProxyError
+from broker.common.proxy.site_records import SiteRecord, Trial
 from broker.wire.monitoring.problems import ProblemCode
 
 

@@ -11,18 +11,12 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from broker.cli.commands.cert.services.sites import (
-    nginx,
-    nginx_syntax,
-    process,
-    templates,
-    transaction,
-)
-from broker.cli.commands.cert.services.sites.process import ProxyError
-from broker.cli.commands.cert.services.sites.templates import HTTP_PORT, HTTPS_PORT
-from broker.cli.node import site_records
-from broker.cli.node.site_records import SiteRecord, Trial
+from broker.cli.commands.cert.services.sites import transaction
 from broker.common.errors import ConflictError
+from broker.common.proxy import nginx, nginx_syntax, process, site_records, templates
+from broker.common.proxy.process import ProxyError
+from broker.common.proxy.site_records import SiteRecord, Trial
+from broker.common.proxy.templates import HTTP_PORT, HTTPS_PORT
 
 
 def find(site: SiteRecord) -> dict[SiteRecord, str]:

@@ -15,16 +15,15 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from broker.cli.commands.cert.services.sites import answers, process, templates
-from broker.cli.commands.cert.services.sites.caddy import Caddy
-from broker.cli.commands.cert.services.sites.configuration import Configuration, Route
-from broker.cli.commands.cert.services.sites.nginx import Nginx
-from broker.cli.commands.cert.services.sites.process import Proxy, ProxyError
-from broker.cli.node import site_records
-from broker.cli.node.site_records import SiteRecord, Trial
 from broker.cli.service import check_firewall
 from broker.cli.terminal import interrupts
 from broker.common.errors import ConflictError, MeshError
+from broker.common.proxy import answers, process, site_records, templates
+from broker.common.proxy.caddy import Caddy
+from broker.common.proxy.configuration import Configuration, Route
+from broker.common.proxy.nginx import Nginx
+from broker.common.proxy.process import Proxy, ProxyError
+from broker.common.proxy.site_records import SiteRecord, Trial
 from broker.common.runtime.unsafe_dirs import read_file_in_untrusted_directory
 from broker.common.sentences import Command, Sentence
 

@@ -5,14 +5,13 @@ from collections.abc import Container, Iterator
 from pathlib import Path
 from typing import override
 
-from broker.cli.commands.cert.services.sites import nginx_syntax, templates
-from broker.cli.commands.cert.services.sites.configuration import Configuration, Forwarder, Route
-from broker.cli.commands.cert.services.sites.process import Proxy
-from broker.cli.commands.cert.services.sites.templates import HTTP_PORT, HTTPS_PORT, Site
-from broker.cli.node import site_records
-from broker.cli.node.site_records import Bypass, SiteRecord, Trial
 from broker.common import path_checks
 from broker.common.errors import ConflictError
+from broker.common.proxy import nginx_syntax, site_records, templates
+from broker.common.proxy.configuration import Configuration, Forwarder, Route
+from broker.common.proxy.process import Proxy
+from broker.common.proxy.site_records import Bypass, SiteRecord, Trial
+from broker.common.proxy.templates import HTTP_PORT, HTTPS_PORT, Site
 from broker.common.settings.advertised_addresses import join_host_port, split_host_and_port
 from broker.common.settings.validation import is_loopback
 from broker.wire.hostname import is_dns_name, is_ip_address

@@ -10,10 +10,10 @@ from pathlib import Path
 from tempfile import mkdtemp
 from typing import NamedTuple
 
-from broker.cli.commands.cert.services.sites.process import Proxy, ProxyError
-from broker.cli.commands.cert.services.sites.templates import Site
-from broker.cli.node.site_records import Bypass, SiteRecord, Trial
 from broker.common.errors import ConflictError
+from broker.common.proxy.process import Proxy, ProxyError
+from broker.common.proxy.site_records import Bypass, SiteRecord, Trial
+from broker.common.proxy.templates import Site
 
 
 class Route(NamedTuple):

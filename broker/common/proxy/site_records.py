@@ -58,6 +58,7 @@ class SiteRecord(msgspec.Struct, frozen=True):
         text: What the file had when it last passed the checks, or "" if it never has.
         check: Where the site asks for its list, or "" if it admits everyone on its networks.
         tested: Its entries in `check.sites`.
+        is_exposed: The operator accepts that the application has other ways in than this site.
     """
 
     label: str
@@ -75,6 +76,7 @@ class SiteRecord(msgspec.Struct, frozen=True):
     trial: Trial | None = None
     check: str = ""
     tested: tuple[str, ...] = ()
+    is_exposed: bool = False
 
     @property
     def is_written(self) -> bool:

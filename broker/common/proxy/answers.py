@@ -9,17 +9,16 @@ from http import HTTPStatus
 from ipaddress import IPv4Address
 from typing import NamedTuple, override
 
-from broker.cli.commands.cert.services.sites.configuration import Route
-from broker.cli.commands.cert.services.sites.process import Proxy
-from broker.cli.commands.cert.services.sites.templates import (
-    CLIENT_HEADER,
+from broker.common.host import addresses, listeners
+from broker.common.proxy.configuration import Route
+from broker.common.proxy.process import Proxy
+from broker.common.proxy.templates import (
     STATUS_HEADER,
     STATUS_PATH,
     STRAY,
 )
-from broker.common.host import addresses, listeners
 from broker.common.settings.advertised_addresses import join_host_port
-from broker.wire.revocation.checks import VERDICT_HEADER
+from broker.wire.revocation.checks import CLIENT_HEADER, VERDICT_HEADER
 
 TIMEOUT_S = 3.0
 ADDRESSES_MAX = 6
@@ -167,12 +166,11 @@ def _read_relay(seen: str, source: tuple[str, int]) -> IPv4Address | None:
 def describe_certificate(der: bytes) -> str:
     from cryptography import x509  # noqa: PLC0415 (slow import)
 
-    from broker.cli.node.certificates import summarize_certificate  # noqa: PLC0415
-    from broker.common.certfiles.x509_fields import PARSE_ERRORS  # noqa: PLC0415
+    from broker.common.certfiles.x509_fields import PARSE_ERRORS, get_sans  # noqa: PLC0415
 
     try:
         leaf = x509.load_der_x509_certificate(der)
-        names = ", ".join(sorted(summarize_certificate(leaf).names))
+        names = ", ".join(sorted(get_sans(leaf)))
         return f"{names or leaf.subject.rfc4514_string()} from {leaf.issuer.rfc4514_string()}"
     except PARSE_ERRORS:
         return "an unreadable subject"

@@ -14,15 +14,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from broker.cli.commands.cert.services import container_program, server_config
-from broker.cli.commands.cert.services.sites.templates import HTTP_PORT, HTTPS_PORT
-from broker.cli.node import site_records
-from broker.cli.service.unit import is_systemd_running
 from broker.common import path_checks
 from broker.common.deploy import container_lookup, containers, programs, units
 from broker.common.deploy.containers import Container
 from broker.common.errors import ConflictError, NotFoundError
-from broker.common.host import listeners, tools
+from broker.common.host import container_program, listeners, server_config, tools
+from broker.common.host.systemd import is_systemd_running
+from broker.common.proxy import site_records
+from broker.common.proxy.templates import HTTP_PORT, HTTPS_PORT
 
 KINDS = ("nginx", "caddy")
 TIMEOUT_S = 60

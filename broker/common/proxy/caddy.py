@@ -10,13 +10,13 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any, override
 
-from broker.cli.commands.cert.services.sites import templates
-from broker.cli.commands.cert.services.sites.configuration import Configuration, Forwarder, Route
-from broker.cli.commands.cert.services.sites.process import Proxy
-from broker.cli.commands.cert.services.sites.templates import HTTP_PORT, HTTPS_PORT, Site
-from broker.cli.node.site_records import Trial
 from broker.common import path_checks
 from broker.common.errors import ConflictError
+from broker.common.proxy import templates
+from broker.common.proxy.configuration import Configuration, Forwarder, Route
+from broker.common.proxy.process import Proxy
+from broker.common.proxy.site_records import Trial
+from broker.common.proxy.templates import HTTP_PORT, HTTPS_PORT, Site
 from broker.common.settings.advertised_addresses import split_host_and_port
 from broker.common.settings.validation import is_loopback
 from broker.wire.hostname import is_dns_name

@@ -10,12 +10,11 @@ from collections.abc import Sequence
 from string import Template
 from typing import NamedTuple
 
+from broker.wire.revocation.checks import CLIENT_HEADER
 from broker.wire.revocation.site_lists import SITE_PREFIX
 
 STATUS_PATH = "/.certmesh-site"
 STATUS_HEADER = "Certmesh-Site"
-CLIENT_HEADER = "Certmesh-Client"
-"""The address and port from which the proxy got a request for `STATUS_PATH`."""
 STRAY = "other-name"
 """The header's value where nginx has given a site a request for a name that is not its own."""
 NGINX_CHECK_PATH = "/.certmesh-check"
@@ -103,6 +102,8 @@ _NGINX_CHECK = """\
         proxy_pass_request_headers off;
         proxy_set_header Content-Length "";
         proxy_set_header X-Client-Cert $$ssl_client_escaped_cert;
+        proxy_set_header Certmesh-Client "$$remote_addr $$remote_port";
+        proxy_set_header Certmesh-Upgrade $$certmesh_upgrade;
     }"""
 # The user's locations may have the variable, and nginx refuses one that is not defined.
 _NGINX_NO_CHECK = '    set $$certmesh_user "";'
@@ -162,6 +163,8 @@ _CADDY_CHECK = """\
 		forward_auth $check_address {
 			uri /check/caddy/$check_list
 			header_up X-Client-Cert {http.request.tls.client.certificate_der_base64}
+			header_up Certmesh-Client "{remote_host} {remote_port}"
+			header_up Certmesh-Upgrade {http.request.header.Upgrade}
 			header_up -Cookie
 			copy_headers Remote-User
 		}"""
