@@ -15,7 +15,15 @@ SITE_PREFIX = "site:"
 """Marks the name of a service in the check's URL. No holder's name can start with it."""
 ASKED_MAX = 100
 LABEL_LENGTH_MAX = 63
-REPORT_BYTES_MAX = ASKED_MAX * (LABEL_LENGTH_MAX + 3) + 128
+URL_LABELS_MAX = 100
+URL_LABEL_LENGTH_MAX = 260
+"""A DNS name after `member:`."""
+REPORT_BYTES_MAX = (
+    3 * ASKED_MAX * (LABEL_LENGTH_MAX + 3) + URL_LABELS_MAX * (URL_LABEL_LENGTH_MAX + 3) + 256
+)
+Services = Annotated[
+    tuple[Annotated[str, Meta(max_length=LABEL_LENGTH_MAX)], ...], Meta(max_length=ASKED_MAX)
+]
 
 
 class SealedHolder(Body, frozen=True, array_like=True):
@@ -54,13 +62,22 @@ class SealedLists(Body, frozen=True):
     visitors: tuple[SealedVisitor, ...] = ()
 
 
-class SiteChecks(Body, frozen=True):
-    """The trust bundle whose lists a check applies, and the sites that proxies have asked about."""
+class SiteChecks(Body, frozen=True, omit_defaults=True):
+    """The trust bundle whose lists a check applies, and the sites that proxies have asked about.
+
+    At the services in `closing`, the connections of removed holders are still being closed. At
+    those in `unclosable`, certmesh cannot end open connections. `labels` are the holders that
+    recent checks have named in their URLs.
+    """
 
     term: ids.Term
     bundle_sequence: ids.Sequence
-    asked: Annotated[
-        tuple[Annotated[str, Meta(max_length=LABEL_LENGTH_MAX)], ...], Meta(max_length=ASKED_MAX)
+    asked: Services = ()
+    closing: Services = ()
+    unclosable: Services = ()
+    labels: Annotated[
+        tuple[Annotated[str, Meta(max_length=URL_LABEL_LENGTH_MAX)], ...],
+        Meta(max_length=URL_LABELS_MAX),
     ] = ()
 
 

@@ -74,7 +74,8 @@ def get_state(
     if report is None or service not in report.asked or _is_written_without_list(deployment):
         return "unchecked"
     current = (node.ledger.term, node.get_last_bundle_change_sequence())
-    return "enforced" if (report.term, report.bundle_sequence) == current else "lacking"
+    is_current = (report.term, report.bundle_sequence) == current
+    return "enforced" if is_current and service not in report.closing else "lacking"
 
 
 def _is_written_without_list(deployment: DeploymentReport | None) -> bool:
