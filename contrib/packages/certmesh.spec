@@ -43,9 +43,9 @@ elif [ ! -e /etc/systemd/system/certmesh.timer ]; then
 fi
 
 %preun
-[ "$1" = 0 ] || exit 0
-set -- remove
+if [ "$1" = 0 ]; then set -- remove; else set -- replace; fi
 %include %{prerm}
+[ "$1" = remove ] || exit 0
 systemctl --quiet disable certmesh.service || :
 cat /var/lib/certmesh.removed/keys >&2 || :
 
@@ -56,6 +56,7 @@ cat /var/lib/certmesh.removed/keys >&2 || :
 # Only now are the files of the old version gone.
 if [ -d /run/systemd/system ]; then
     systemctl daemon-reload
+    [ ! -d /etc/certmesh-sites ] || /usr/lib/certmesh/bin/python3 -I -m broker.cli.service.site_units || :
     was_active=
     if systemctl --quiet is-active certmesh.service; then
         was_active=yes

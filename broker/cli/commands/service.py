@@ -16,7 +16,7 @@ from broker.cli.node.supervisor import Supervisor
 from broker.cli.node.system_tools import run_system_command
 from broker.cli.node.timer import DEFAULT_INTERVAL_S, record_timer_run_and_interval
 from broker.cli.options import DURATION, CommandGroup, pass_session
-from broker.cli.service import check_socket, conversion, preflight, root_helper
+from broker.cli.service import check_socket, conversion, preflight, root_helper, site_units
 from broker.cli.service.control import find_installed_systemd_unit, get_systemd_unit_state
 from broker.cli.service.crontab import format_crontab_line
 from broker.cli.service.hook_problems import find_missing_program
@@ -96,6 +96,7 @@ def install(
     steps = build_install_steps(unit, conversions)
     if not dry_run:
         apply_steps_or_roll_back(steps, ctx.screen.warn)
+        site_units.update(ctx.home)  # a conversion changes the node's user
         if timer:
             _enter_timer_mode(ctx, every_s)
     if not system:
@@ -154,6 +155,8 @@ def uninstall(ctx: CLIContext, *, purge: bool, mesh: str, dry_run: bool) -> int:
             _confirm_purge(ctx, mesh)
     if not dry_run:
         apply_steps_or_roll_back(steps, ctx.screen.warn)
+        if purge:
+            site_units.update(ctx.home)
     _print_systemd_unit_change_steps(ctx, "uninstall", unit, steps, dry_run=dry_run)
     return Exit.OK
 

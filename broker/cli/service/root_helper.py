@@ -7,6 +7,7 @@ least one. Call the methods that change anything as root.
 import contextlib
 import os
 import pwd
+import re
 import shlex
 import shutil
 import stat
@@ -48,6 +49,11 @@ class RootHelper(msgspec.Struct, frozen=True):
         return f"/run/{self.name}.sock"
 
     @property
+    def python(self) -> Path:
+        """The interpreter that root's units run."""
+        return self.node.program.with_name(Path(sys.executable).name)
+
+    @property
     def _descriptions(self) -> Path:
         return relocate_path_under_root(self.node.root, Path("/etc", self.name))
 
@@ -63,6 +69,11 @@ class RootHelper(msgspec.Struct, frozen=True):
     def is_installed(self) -> bool:
         """Whether the units exist and belong to this node, not to one with the same name."""
         return f" for {self.node.home}\n".encode() in _read(self._socket_unit)
+
+    def read_user(self) -> str:
+        """Return the user who may connect, or "" if the helper is not installed."""
+        found = re.search(rb"(?m)^SocketUser=(.+)$", _read(self._socket_unit))
+        return found[1].decode() if found and self.is_installed else ""
 
     def has_description(self, label: str) -> bool:
         """Return whether root has described a service. Any user may ask."""
@@ -92,7 +103,7 @@ class RootHelper(msgspec.Struct, frozen=True):
             "home": self.node.home,
             "socket": self.socket,
             "user": user,
-            "python": self.node.program.with_name(Path(sys.executable).name),
+            "python": self.python,
             "descriptions": f"/etc/{self.name}",
         }
         units = {
