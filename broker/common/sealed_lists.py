@@ -11,6 +11,7 @@ from urllib.parse import quote
 from cryptography.hazmat.primitives.ciphers.aead import AESSIV
 from msgspec.structs import replace
 
+from broker.wire.certificates import lesser_serials
 from broker.wire.revocation.site_lists import SealedHolder, SealedLists
 
 DIGEST_BYTES = 16
@@ -28,6 +29,14 @@ def hash_site(member_id: str, service: str) -> bytes:
 
 def hash_holder(holder_id: str) -> bytes:
     return _hash("holder", holder_id)[:DIGEST_BYTES]
+
+
+def get_listed_id(holder_id: str, serial: int) -> str:
+    """Return the ID under which the lists must have a certificate.
+
+    That is its holder's, unless a lesser caller obtained it. It then needs an entry of its own.
+    """
+    return f"{holder_id}/{serial:x}" if lesser_serials.is_marked(serial) else holder_id
 
 
 def _make_cipher(holder_id: str) -> AESSIV:

@@ -24,6 +24,7 @@ from broker.wire.certificates.local_names import (
 )
 from broker.wire.events import WorkAvailable
 from broker.wire.ids import Service
+from workers.announcer import hold
 from workers.announcer.names import NameFiles
 from workers.announcer.network import Network
 from workers.shared.loop import RELEASE_MISMATCH, WorkerStatus
@@ -47,7 +48,7 @@ class AnnouncerLoop:
         self._network = Network(settings.discovery.interfaces)
         self._status = WorkerStatus(state="")
         self._states: tuple[AnnouncedName, ...] = ()
-        self._is_revoked = False
+        self._permission = AnnouncePermission(is_held=hold.is_stored(paths))
         self._check_ms = 0
         self._report_ms = 0
 
@@ -75,8 +76,9 @@ class AnnouncerLoop:
         else:
             self._network.advance(readable, now_ms)
         for answer in self._client.collect():
-            if isinstance(answer.reply, AnnouncePermission):
-                self._is_revoked = answer.reply.is_revoked
+            if isinstance(answer.reply, AnnouncePermission) and answer.reply != self._permission:
+                self._permission = answer.reply
+                self._check_ms = min(self._check_ms, now_ms)
         if now_ms >= self._check_ms:
             self._update(now_ms)
             self._check_ms = align_deadline_ms(now_ms + CHECK_MS, CHECK_MS)
@@ -90,7 +92,8 @@ class AnnouncerLoop:
             self._report(now_ms)
 
     def _update(self, now_ms: int) -> None:
-        is_wanted = self._is_enabled and not self._is_revoked
+        is_barred = self._permission.is_revoked or self._permission.is_held
+        is_wanted = self._is_enabled and not is_barred
         self._network.update(self._files.read() if is_wanted else (), now_ms)
         error = self._network.error
         if not error:
@@ -120,9 +123,11 @@ class AnnouncerLoop:
         """Say goodbye only for names that are gone, which may be why this process is stopped."""
         with contextlib.suppress(MeshError):
             report = ReportLocalNames(tuple(one for one in self._states if one.state == "taken"))
-            reply = self._client.ask(report, AnnouncePermission, timeout_ms=LAST_REPORT_TIMEOUT_MS)
-            self._is_revoked = reply.is_revoked
-        self._is_revoked |= path_checks.exists(self._paths.leave_marker)
+            self._permission = self._client.ask(
+                report, AnnouncePermission, timeout_ms=LAST_REPORT_TIMEOUT_MS
+            )
+        if path_checks.exists(self._paths.leave_marker):
+            self._permission = AnnouncePermission(is_revoked=True)
         self._update(boottime_ms())
         _log_changes(self._states, self._network.list_states())
         self._network.close()

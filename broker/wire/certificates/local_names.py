@@ -38,9 +38,10 @@ class ReportLocalNames(Request, frozen=True, tag="report-local-names"):
 
 
 class AnnouncePermission(Reply, frozen=True, tag="announce-permission"):
-    """Whether the announcer must give up its names, because this host was revoked."""
+    """Whether the announcer must give up its names, as a revoked host or a held copy does."""
 
     is_revoked: bool = False
+    is_held: bool = False
 
 
 def is_announceable(name: str) -> bool:

@@ -3,8 +3,12 @@
 It does if root or an administrator set its owner, and has issued or confirmed each of its
 certificates. A confirmation names the certificates that it covers, so it covers none that a lesser
 token obtains later, or has obtained from another primary.
+
+The CA may also have lost the record of such a certificate. Each is therefore marked, and the lists
+name those that count; see `wire.certificates.lesser_serials`.
 """
 
+from broker.common import sealed_lists
 from broker.common.errors import ConflictError
 from broker.common.sentences import Command
 from broker.server.ledger.features.owners import AuthoredRecord
@@ -36,6 +40,19 @@ def list_serials_to_confirm(ledger: Ledger, guest_id: str, label: str) -> tuple[
             hint=t"revoke it, and add it again: {Command(f'certmesh device revoke {label}')}",
         )
     return tuple(serials)
+
+
+def list_marked_ids(ledger: Ledger, holder_id: str, *, before: int | None = None) -> list[str]:
+    """Return the lists' IDs for a holder's marked certificates, newest first.
+
+    `before` is a row of the journal. Later certificates are left out.
+    """
+    ids = [
+        sealed_lists.get_listed_id(holder_id, int(one.fact.serial, 16))
+        for one in reversed(ledger.list_authored_certificates(holder_id))
+        if before is None or one.sequence < before
+    ]
+    return [one for one in ids if one != holder_id]
 
 
 def _list_lesser_serials(ledger: Ledger, guest_id: str) -> list[str]:

@@ -10,12 +10,14 @@ therefore gets the same grants again, and their withdrawals still apply.
 import hashlib
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
+from itertools import chain
 from typing import NamedTuple
 
 from broker.common import sealed_lists
 from broker.common.errors import ConflictError
 from broker.common.sentences import Command
 from broker.server.authority.revocation.record import record_revocation
+from broker.server.authority.sites import device_trust
 from broker.server.authority.sites.visitors import Directory, Identity
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.node.state import NodeState
@@ -92,9 +94,10 @@ def require_room(ledger: Ledger, added: Sequence[Identity] = (), *, devices: int
     """Raise `ConflictError` if the bundle could not carry these further entries or devices."""
     directory = Directory(ledger)
     listed = [*(entry.who for entry in list_entries(ledger, directory)), *added]
-    holders = devices + sum(
-        1 + len(directory.list_devices(who, confirmed=True)) for who in set(listed)
-    )
+    holders = devices
+    for who in set(listed):
+        holders += 1 + len(directory.list_devices(who, confirmed=True))
+        holders += len(_list_marked_ids(ledger, directory.list_holder_ids(who)))
     if len(listed) > wire.GRANTS_MAX:
         raise ConflictError(
             f"all sites together can list at most {wire.GRANTS_MAX:,} entries",
@@ -106,6 +109,13 @@ def require_room(ledger: Ledger, added: Sequence[Identity] = (), *, devices: int
             f"all sites together can admit at most {wire.HOLDERS_MAX:,} people and devices",
             hint=t"revoke one that is no longer used: {Command('certmesh device revoke DEVICE')}",
         )
+
+
+def _list_marked_ids(
+    ledger: Ledger, holder_ids: Iterable[str], before: int | None = None
+) -> list[str]:
+    marked = (device_trust.list_marked_ids(ledger, one, before=before) for one in holder_ids)
+    return list(chain.from_iterable(marked))
 
 
 def grant(node: NodeState, batch: Batch, service: Service, who: Identity, actor: str) -> None:
@@ -176,13 +186,10 @@ def seal(ledger: Ledger) -> sealed.SealedLists | None:
     entries = list_entries(ledger, directory)[: wire.GRANTS_MAX]
     if not entries:
         return None
-    listed = sorted(dict.fromkeys(one.who for one in entries), key=lambda who: bool(who.holder_id))
+    listed = _choose_ids(ledger, directory, entries)
     visitors = []
-    room = wire.HOLDERS_MAX
-    for who in listed:
-        holder_ids = directory.list_holder_ids(who)[:room]
-        room -= len(holder_ids)
-        holders = tuple(sealed_lists.seal(holder_id, who.name) for holder_id in holder_ids)
+    for who, ids in listed.items():
+        holders = tuple(sealed_lists.seal(one, who.name) for one in ids)
         visitors.append(sealed.SealedVisitor(holders, is_machine=bool(who.holder_id)))
     indexes = {who: index for index, who in enumerate(listed)}
     grants: dict[str, list[sealed.SealedGrant]] = {}
@@ -199,3 +206,24 @@ def seal(ledger: Ledger) -> sealed.SealedLists | None:
         if (service := find_service(ledger, service_id))
     )
     return sealed.SealedLists(sites, tuple(visitors))
+
+
+def _choose_ids(
+    ledger: Ledger, directory: Directory, entries: Sequence[Entry]
+) -> dict[Identity, list[str]]:
+    """Return what stands for each visitor. Marked certificates get the room that holders leave.
+
+    A person's devices here are confirmed, with all their known certificates. A machine's entry
+    confirms those that it had when it was last put on a list.
+    """
+    granted_at = {entry.who: entry.grant.sequence for entry in entries}
+    chosen: dict[Identity, list[str]] = {}
+    room = wire.HOLDERS_MAX
+    for who in sorted(granted_at, key=lambda who: bool(who.holder_id)):
+        chosen[who] = directory.list_holder_ids(who)[:room]
+        room -= len(chosen[who])
+    for who, ids in chosen.items():
+        marked = _list_marked_ids(ledger, ids, granted_at[who] if who.holder_id else None)[:room]
+        room -= len(marked)
+        ids.extend(marked)
+    return chosen

@@ -1,6 +1,7 @@
 """What a key holder knows of its twins; see `cluster.failover.twins`.
 
-The durable part is a file, because twins that use PostgreSQL share even their local values.
+The durable part is a file, because twins that use PostgreSQL share even their local values. The
+announcer reads its `hold` too.
 """
 
 import secrets
@@ -13,6 +14,7 @@ from broker.common.runtime.files import write_atomic
 from broker.common.runtime.paths import Paths
 from broker.common.units import Millis
 from broker.wire.cluster.twins import TwinReport
+from broker.wire.revocation.site_lists import SealedLists
 
 CONTACT_TIMEOUT_MS = 60_000
 
@@ -59,7 +61,8 @@ class TwinRecord(msgspec.Struct, frozen=True):
 class Contact(NamedTuple):
     """A twin's latest report, and the digest of the last bundle that was adopted from it.
 
-    `is_silent` means that a call to it has failed since that report.
+    `is_silent` means that a call to it has failed since that report. `lists` are those in the
+    twin's present bundle, or None if that was not adopted.
     """
 
     location: Location
@@ -67,6 +70,7 @@ class Contact(NamedTuple):
     at_ms: Millis
     adopted: str = ""
     is_silent: bool = False
+    lists: SealedLists | None = None
 
 
 def make_instance_id() -> str:

@@ -4,6 +4,7 @@ Such twins find each other through `cluster.failover.twin_search`, and exchange 
 TLS. Invariants:
 
 - Exactly one of them yields. It is then held: it signs nothing, and talks only to its twin.
+- A held machine announces no name, and its sites admit only those whom its twin lists.
 - Only an operator ends a hold. It outlasts restarts and the other machine's silence.
 - Each adopts the revocations in the other's trust bundle, so either can be discarded.
 - A node's own call, which may reach it at a second address or after a restart, is never a twin's.
@@ -35,6 +36,7 @@ from broker.server.cluster.failover.twin_state import Contact, Hold, Location
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
+from broker.server.engine.node.held_copy import HeldLists
 from broker.server.engine.node.logic.revocations import RevocationEvidence
 from broker.server.engine.peers import peer_auth
 from broker.server.rules.failover_election import twin_precedence
@@ -43,10 +45,11 @@ from broker.wire.base import Ack
 from broker.wire.cluster import twins as wire
 from broker.wire.cluster.failover import PromoteNode, PromotionAnswer
 from broker.wire.events import BundleChanged, RoleChanged
-from broker.wire.hosts.roster import AuthenticatedPeer
+from broker.wire.hosts.roster import AuthenticatedPeer, TrustBundleContents
 from broker.wire.ids import Service
 from broker.wire.journal.records.failover import TWIN_CAUSE
 from broker.wire.revocation.reports import PROOF_BYTES_MAX
+from broker.wire.revocation.site_lists import SealedLists
 
 
 def get_hold(failover: FailoverState) -> Hold | None:
@@ -64,6 +67,19 @@ def explain_hold(failover: FailoverState) -> str:
     if hold is None:
         return ""
     return f"held, because the machine at {hold.location.address} runs as {failover.node.host} too"
+
+
+def get_held_lists(failover: FailoverState, now_ms: Millis) -> HeldLists | None:
+    """Return the lists that replace this node's own, or None if it is not held.
+
+    Withdrawals would not be enough, because the twin cannot withdraw an entry that it never had.
+    """
+    if get_hold(failover) is None:
+        return None
+    for twin in reversed(failover.twins.list_running(now_ms)):
+        if twin.lists is not None and not twin.is_silent and not twin.report.standing.is_held:
+            return HeldLists(twin.adopted, twin.lists)
+    return HeldLists()
 
 
 def resume(failover: FailoverState, now_ms: Millis) -> None:
@@ -229,7 +245,7 @@ def _record_report(
     if known is None:
         batch.publish(RoleChanged(node.role, node.term))  # call again at once, so that it knows too
     else:
-        contact = contact._replace(adopted=known.adopted)
+        contact = contact._replace(adopted=known.adopted, lists=known.lists)
     # A twin that has restarted has another instance ID, and one with two addresses has only one.
     others = [
         (key, one)
@@ -241,8 +257,12 @@ def _record_report(
         _supersede(failover, batch, contact, caller.now_ms)
     elif not report.standing.is_held:
         _hold(failover, batch, contact, caller.now_ms)
-    if report.bundle and _adopt_revocations(failover, batch, caller, location, report.bundle):
-        adopted = contact._replace(adopted=_hash(report.bundle))
+    if not report.bundle:
+        return
+    twins.contacts[instance] = contact._replace(lists=None)
+    if body := _adopt_revocations(failover, batch, caller, location, report.bundle):
+        lists = body.site_lists or SealedLists()
+        adopted = contact._replace(adopted=_hash(report.bundle), lists=lists)
         batch.after_commit.append(lambda: twins.contacts.update({instance: adopted}))
 
 
@@ -296,8 +316,8 @@ def _start_term(
 
 def _adopt_revocations(
     failover: FailoverState, batch: Batch, caller: Caller, source: Location, raw: bytes
-) -> bool:
-    """Adopt the revocations in a twin's trust bundle, and return whether that was possible.
+) -> TrustBundleContents | None:
+    """Adopt the revocations in a twin's trust bundle, and return it if that was possible.
 
     A standby passes them on to the primary, and a held node applies them when it is promoted.
     """
@@ -306,19 +326,19 @@ def _adopt_revocations(
     with suppress(BundleRejectedError, MalformedMessageError):  # as after a rollover on one twin
         body = verify_trust_bundle_from_peer(failover.authority, raw, caller.now)
     if body is None:
-        return False
+        return None
     if node.is_active_primary:
         evidence = RevocationEvidence()
         evidence.add_bundle(body)
         twin = f"the machine at {source.address}"
         lost_revocations.apply_missing(failover, batch, caller.now, twin, evidence, will_merge=True)
         batch.publish(BundleChanged(node.get_last_bundle_change_sequence()))
-        return True
+        return body
     own = node.mesh_view.bundle
     if own is None or (node.role == "primary" and get_hold(failover) is None):
-        return False
+        return None
     revocation_memory.keep_dropped_by_bundle(node, batch, (raw, body), own, caller.now)
-    return True
+    return body
 
 
 def _could_be_forged(failover: FailoverState, peer: AuthenticatedPeer) -> bool:

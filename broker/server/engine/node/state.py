@@ -18,6 +18,7 @@ from broker.server.engine.host_reports.deployments import DeploymentTable, Inval
 from broker.server.engine.host_reports.host_services import DutyIndex
 from broker.server.engine.host_reports.presence import PresenceTable
 from broker.server.engine.node import cache
+from broker.server.engine.node.held_copy import HeldLists
 from broker.server.engine.node.logic.certificate import LocalCertificateState
 from broker.server.engine.node.logic.clock import ClockJumpDetector
 from broker.server.engine.node.logic.revocations import RememberedRevocations, RevocationEvidence
@@ -196,6 +197,7 @@ class NodeState(Subsystem):
     is_ca_unlocked: Callable[[], bool] = lambda: False
     hold_reason: Callable[[], str] = str
     explain_twin_search: Callable[[], str] = str
+    get_held_lists: Callable[[Millis], HeldLists | None] = lambda _now_ms: None
     own_revocation: OwnRevocation = OwnRevocation()
     is_asking_members: bool = False
     own_copies: CopyReport | None = None

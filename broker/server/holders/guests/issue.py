@@ -19,6 +19,7 @@ from broker.server.rules.pki.profile import GuestProfile, parse_ip_san
 from broker.server.rules.policy.names import canonicalize_sans
 from broker.server.rules.policy.renewal_schedule import compute_renewal_due_time
 from broker.server.rules.policy.rules import require_unexpired_issuer
+from broker.wire.certificates import lesser_serials
 from broker.wire.hostname import COMMON_NAME_LENGTH_MAX, SANS_MAX
 from broker.wire.hosts.enrollment import IssuedCertificateChain
 from broker.wire.journal.facts import GuestCertificateIssued
@@ -92,8 +93,11 @@ def issue_guest_certificate(
         else UnixSeconds(expiry)
     )
     common_name = _choose_common_name(guest, order, names)
+    serial = issue.make_serial_from_random_bytes(guests.core.random_bytes(issue.SERIAL_BYTES))
+    if order.by_admin is False and not is_server:
+        serial = lesser_serials.mark(serial)
     profile = GuestProfile(
-        serial=issue.make_serial_from_random_bytes(guests.core.random_bytes(issue.SERIAL_BYTES)),
+        serial=serial,
         common_name=common_name,
         sans=_add_placeholder_dns_name_if_only_ips(guests, guest, names) if common_name else names,
         not_before=caller.now - BACKDATE_S,

@@ -1,7 +1,7 @@
 """Keep what this host's announcer reports, and find the names that a stranger has taken."""
 
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice
 
 import msgspec
@@ -39,7 +39,8 @@ def record_local_names(
         host = node.deployments.get_host(node.membership.member_id)
         if (names := list_own(processes, caller.now_ms)) != host.local_names:
             record_own_reports(node, batch, host=msgspec.structs.replace(host, local_names=names))
-    return wire.AnnouncePermission(node.is_revoked)
+    is_held = node.get_held_lists(caller.now_ms) is not None
+    return wire.AnnouncePermission(node.is_revoked, is_held)
 
 
 def list_own(processes: ProcessRegistry, now_ms: Millis) -> tuple[wire.AnnouncedName, ...]:
@@ -54,8 +55,13 @@ def list_own(processes: ProcessRegistry, now_ms: Millis) -> tuple[wire.Announced
     return tuple(names)
 
 
-def iter_problems(node: NodeState, now: UnixSeconds) -> Iterator[Problem]:
-    """On the primary, yield one problem for each name that no host of the mesh has."""
+def iter_problems(
+    node: NodeState, now: UnixSeconds, clones: Mapping[str, Sequence[str]] | None = None
+) -> Iterator[Problem]:
+    """On the primary, yield one problem for each name that no host of the mesh has.
+
+    `clones` are the hosts that run on two machines, with their addresses.
+    """
     taken: dict[str, tuple[str, wire.AnnouncedName]] = {}
     held = set()
     for member_id, row in node.deployments.items():
@@ -68,7 +74,10 @@ def iter_problems(node: NodeState, now: UnixSeconds) -> Iterator[Problem]:
         held |= {one.name for one in names if is_online and one.state != "taken"}
         taken |= {one.name: (member.host, one) for one in names if one.state == "taken"}
     for name in islice(sorted(taken.keys() - held), PROBLEMS_MAX):
-        yield _describe_conflict(*taken[name])
+        host, one = taken[name]
+        addresses = (clones or {}).get(host)
+        is_copy = addresses is not None and (one.address in addresses or not one.is_stranger)
+        yield _describe_copy(host, one) if is_copy else _describe_conflict(host, one)
 
 
 def iter_own_problems(node: NodeState) -> Iterator[Problem]:
@@ -77,6 +86,16 @@ def iter_own_problems(node: NodeState) -> Iterator[Problem]:
     names = node.deployments.get_host(member_id).local_names
     for one in {one.name: one for one in names if one.is_stranger}.values():
         yield _describe_conflict(node.host, one)
+
+
+def _describe_copy(host: str, one: wire.AnnouncedName) -> Problem:
+    return build_problem(
+        ProblemCode.NAME_CONFLICT,
+        f"{one.address}, which also runs as {host}, answers for {one.name}, so clients reach its "
+        f"{one.service}, and what they save there is not on the other machine",
+        build_action("certmesh status", host, "to see which machine to switch off"),
+        one.name,
+    )
 
 
 def _describe_conflict(host: str, one: wire.AnnouncedName) -> Problem:
