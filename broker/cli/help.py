@@ -14,7 +14,7 @@ from broker.common.display import renamed_commands
 
 _RARE_SERVICE_OPTIONS = (
     "--share --group-readable --pkcs12 --run-as --crl-reload --require-crl-test --reset-crl-test "
-    "--key --dns-common-name --probe-interval --probe-wait --hook-timeout"
+    "--backend-exposed --key --dns-common-name --probe-interval --probe-wait --hook-timeout"
 )
 ADVANCED: Mapping[str, str] = {
     "": "demo ssh login approval acme hook access leave enrollment peers ca standby drill review "
@@ -40,7 +40,7 @@ ADVANCED: Mapping[str, str] = {
 
 EVERYDAY_TASKS: Mapping[str, str] = {
     "Create a CA": "init home",
-    "Put an app on HTTPS": "cert add wiki --backend 3000",
+    "Put an app on HTTPS": "cert add wiki --backend 3000 --allow everyone",
     "Make browsers trust it": "trust page --enable",
     "Add a host": "invite create birch",
     "Add a person's phone": "device make phone --owner anna --link",
@@ -70,9 +70,9 @@ EXAMPLES: Mapping[str, Sequence[str]] = {
     "trust uninstall": ("trust uninstall",),
     "trust page": ("trust page --enable",),
     "cert add": (
-        "cert add wiki --backend 3000",
+        "cert add wiki --backend 3000 --allow everyone",
         "cert add photos --backend 2283 --allow anna",
-        "cert add wiki --container proxy --backend wiki:3000",
+        "cert add wiki --container proxy --backend wiki:3000 --allow none",
         "cert add wiki.home.arpa --for nginx",
         "cert add mail --from /etc/letsencrypt/live/mail.example.org --for postfix",
         "cert add ha --name ha.home.arpa --container ha --probe 8123",

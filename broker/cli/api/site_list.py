@@ -40,6 +40,14 @@ def fetch(api: APIClient, label: str) -> Visitors | None:
     return None
 
 
+def is_known(api: APIClient, label: str, name: str) -> bool:
+    """Return whether the primary knows a person or machine by this name."""
+    with suppress(MeshError):
+        answer = _post(api, label, (name,), dry_run=True)
+        return _normalize(name) in {visitor.name.lower() for visitor in answer.visitors}
+    return False
+
+
 def fetch_existing(api: APIClient, label: str) -> Visitors | None:
     """Like `fetch`, but also return None if the service has no list."""
     with suppress(MeshError):

@@ -6,9 +6,10 @@ from msgspec.structs import replace
 
 from broker.common.deploy.service import ServiceDescription
 from broker.common.duration import format_duration_exact
+from broker.wire.hosts.replacement import EVERYONE
 
 NOBODY = "none"
-"""The `--allow` of a printed line, which must neither open a site nor put anybody back on it."""
+"""The printed `--allow` of a site with a list, which neither opens it nor puts anybody back."""
 _PROXY_USERS = {"nginx": "root", "caddy": "caddy"}
 _PROXY_PROBES = ("tcp://127.0.0.1:443",)
 
@@ -26,7 +27,8 @@ def list_words(entered: ServiceDescription, names: Sequence[str] = ()) -> list[s
         *_repeat("--name", entered.source.names if entered.source else names),
         *_value("--backend", entered.backend),
         *_repeat("--network", entered.networks),
-        *_value("--allow", NOBODY if entered.has_list else ""),
+        *_value("--allow", _describe_audience(entered)),
+        *(["--backend-exposed"] if entered.is_exposed else []),
         *_value("--use", entered.use or ""),
         *_value("--to", entered.place),
         *_value("--user", entered.user),
@@ -45,6 +47,12 @@ def list_words(entered: ServiceDescription, names: Sequence[str] = ()) -> list[s
         *_value("--run-as", entered.run_as),
         *(["--", *entered.command] if entered.command else []),
     ]
+
+
+def _describe_audience(entered: ServiceDescription) -> str:
+    if entered.has_list:
+        return NOBODY
+    return EVERYONE if entered.backend else ""
 
 
 def _omit_implied(site: ServiceDescription) -> ServiceDescription:

@@ -16,7 +16,7 @@ from broker.wire import released_wording
 from broker.wire.certificates.deployments import DeploymentReport
 from broker.wire.certificates.guests import GuestUse, KeyType
 from broker.wire.hostname import is_dns_name
-from broker.wire.hosts.replacement import NETWORKS_MAX, ServiceSetup
+from broker.wire.hosts.replacement import NETWORKS_MAX, ServiceSetup, state_audience
 from broker.wire.ids import Count, Host, Text
 from broker.wire.json_files import decode_json
 
@@ -260,8 +260,11 @@ class SavedService(NamedTuple):
         if raw.startswith(b"["):
             (config,) = decode_json(raw, tuple[ServiceDescription])
             (request,) = decode_json(raw, tuple[CommandRequest])
-            return cls(config, request)
-        return cls(decode_json(raw, ServiceDescription), decode_json(raw, CommandRequest))
+        else:
+            config = decode_json(raw, ServiceDescription)
+            request = decode_json(raw, CommandRequest)
+        unfinished = state_audience(config.unfinished)
+        return cls(msgspec.structs.replace(config, unfinished=unfinished), request)
 
     def encode(self) -> bytes:
         fields = msgspec.to_builtins(self.config) | msgspec.to_builtins(self.request)
@@ -271,6 +274,8 @@ class SavedService(NamedTuple):
             del fields["backend"], fields["networks"]
         if not self.config.has_list:
             del fields["has_list"]
+        if not self.config.is_exposed:
+            del fields["is_exposed"]
         if not self.config.announced:
             del fields["announced"]
         if self.config.source:

@@ -1,5 +1,6 @@
 """What a new machine needs in order to take a lost host's place."""
 
+import re
 from typing import Annotated, Literal
 
 import msgspec
@@ -11,6 +12,8 @@ from broker.wire.base import Body
 
 REQUIRED_SITES_MAX = 16
 NETWORKS_MAX = 32
+EVERYONE = "everyone"
+"""The `--allow` of a site without a list."""
 _Word = Annotated[str, Meta(max_length=256)]
 
 
@@ -51,6 +54,9 @@ class ReplacementStep(Body, frozen=True):
     command: str
     note: ids.Text = ""
 
+    def __post_init__(self) -> None:
+        msgspec.structs.force_setattr(self, "command", state_audience(self.command))
+
 
 class ServiceSteps(Body, frozen=True):
     """The commands that grant a service again and deploy its new certificate."""
@@ -58,6 +64,13 @@ class ServiceSteps(Body, frozen=True):
     service: ids.Text
     grant: ReplacementStep
     deploy: ReplacementStep
+
+
+def state_audience(command: str) -> str:
+    """Complete a `cert add` from release 0.7.0, in which a site without `--allow` was open."""
+    if "cert add " not in command or " --allow " in command:
+        return command
+    return re.sub(r" --backend \S+", rf"\g<0> --allow {EVERYONE}", command, count=1)
 
 
 def format_step(step: ReplacementStep) -> Sentence:

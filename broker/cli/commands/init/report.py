@@ -82,7 +82,7 @@ class NewMesh(msgspec.Struct, frozen=True):
             yield ctx.format_command("up"), ""
         if not self.profile.unattended:  # hosts cannot join while the CA is locked
             yield ctx.format_command("ca unlock"), "required after each start"
-        add = "cert add wiki --backend 3000"
+        add = "cert add wiki --backend 3000 --allow everyone"
         if not created.host_domain and "*.local" not in created.permitted_names:
             domain = choose_example_domain("", created.permitted_names, created.domain)
             add += f" --name wiki.{domain}"

@@ -30,7 +30,7 @@ from broker.server.rules.policy.names import make_host_domain_name
 from broker.server.rules.policy.rules import build_policy_allowed_host_sans
 from broker.wire.certificates.deployments import CHECK_SITES_MAX, DeploymentReport, Duties
 from broker.wire.hostname import is_ip_address
-from broker.wire.hosts.replacement import ReplacementStep, ServiceSetup, ServiceSteps
+from broker.wire.hosts.replacement import EVERYONE, ReplacementStep, ServiceSetup, ServiceSteps
 from broker.wire.journal.facts import StandbyRemoved
 
 COMMANDS_LENGTH_MAX = 262_144
@@ -120,9 +120,9 @@ def list_restore_steps(
 
 def _note_later_lists(steps: Iterable[ReplacementStep]) -> Iterator[ReplacementStep]:
     """Add a note to the first step that writes an open site."""
-    note = "add --allow none for each site that got a list after the backup, or it admits everyone"
+    note = "use --allow none instead of everyone for each site that got a list after the backup"
     for step in steps:
-        if note and {"--backend", "--allow"}.intersection(step.command.split()) == {"--backend"}:
+        if note and f" --allow {EVERYONE}" in step.command:
             yield msgspec.structs.replace(step, note="; ".join(filter(None, (note, step.note))))
             note = ""
         else:
@@ -347,6 +347,7 @@ def describe_options(report: DeploymentReport, setup: ServiceSetup) -> ServiceDe
         backend=setup.backend,
         networks=setup.networks,
         has_list=setup.has_list,
+        is_exposed=setup.is_exposed,
     )
 
 

@@ -1,5 +1,6 @@
 """`certmesh cert add`: give a service its own certificate, and deploy it."""
 
+from collections.abc import Mapping
 from typing import Any, get_args
 
 import click
@@ -27,8 +28,8 @@ from broker.wire.certificates.guests import (
     epilog="To change a service, use `certmesh cert edit`; repeating `cert add` replaces all its "
     "options, except that a site keeps its list. "
     "A new name needs approval, except on the primary or a standby.\n\n"
-    "Exit status: 0 done, 3 the service does not use the files yet, 7 name refused, 9 waiting for "
-    "approval or not deployed.",
+    "Exit status: 0 done, 3 the service does not use the files yet or the site needs attention, "
+    "7 name refused, 9 waiting for approval or not deployed.",
 )
 @click.argument("label", metavar="SERVICE")
 @click.argument("command", nargs=-1, type=click.UNPROCESSED, metavar="[-- COMMAND...]")
@@ -60,9 +61,15 @@ from broker.wire.certificates.guests import (
     "--allow",
     multiple=True,
     metavar="NAME",
-    callback=site_options.parse_allowed,
-    help="Admit to that site only this person's devices, host:NAME or device:NAME, or with none, "
-    "nobody yet. Repeatable. Later changes take `certmesh person allow`.",
+    help="Who may open that site: a person's devices, host:NAME, device:NAME, none (nobody yet) or "
+    "everyone. A new site needs it. Repeatable. Later changes take `certmesh person allow`.",
+)
+@click.option(
+    "--backend-exposed",
+    "is_exposed",
+    is_flag=True,
+    help="Accept that the application has other ways in, such as its own port behind a firewall; "
+    "the site is then guarded only at its own name.",
 )
 @click.option("--dry-run", is_flag=True, help="Print that site's file, and change nothing.")
 @click.option(
@@ -215,30 +222,22 @@ def add(
     This host renews it, reloads the service, and checks its port. SERVICE is what you will call it
     in other commands. COMMAND, after --, is another way to make it load the files.
     """
-    from broker.cli.commands.cert.services.sites import defaults, publishing  # noqa: PLC0415 (`cert list` is faster without)
+    from broker.cli.commands.cert.services.sites import audience, defaults, publishing  # noqa: PLC0415 (`cert list` is faster without)
 
+    certs.check_label(label)
+    if options["backend"]:
+        options["allow"] = audience.choose(ctx, label, options["allow"])
+    elif dry_run:
+        raise click.UsageError("--dry-run requires --backend [HOST:]PORT")
     entered = description.set_options(ServiceDescription.start(label), options)
-    if (program := "".join(entered.command[:1])).isdecimal():
-        ctx.screen.print_note(
-            f"{program} is taken as a COMMAND; for a port, use --backend {program}"
-        )
-    if entered.backend:
-        entered, preset = defaults.fill_in(ctx, entered, preset)
-    else:
-        defaults.require_no_site(ctx, label, entered.place, dry_run=dry_run)
-    if entered.source:
-        service_source.require_no_ca_options(service_changes.list_given_options())
-    config, container = description.fill_in_defaults(ctx, entered, preset)
-    if entered.user and config.unit:
-        config = description.fill_in_place(config)
-    config = description.finish(config, options)
     change = description.build_change(names, removed, reset_crl_test, share=share)
-    change = change._replace(preset=preset, container=container, allowed=options["allow"])
-    if config.source:
-        config = service_source.choose_names(config, change.names, change.removed, kept=())
-        change = change._replace(names=(), removed=(), takes_source=True)
+    config, change = _complete(ctx, entered, options, change._replace(preset=preset))
+    change = audience.record_choice(change, options["allow"])
+    audience.require_no_list_opened(ctx, config, change)
 
     service = certs.ServiceFiles.open(ctx, ctx.create_api_client(), label)
+    if not entered.backend:
+        config, change = defaults.keep_site(ctx, service, config, change)
     if not dry_run:
         service_names.clear_withdrawn(ctx, service, config.place)
     change = service_names.default_to_label(ctx, service, config, change)
@@ -247,7 +246,7 @@ def add(
     service_source.require_same_origin(ctx, config, previous)
     if config.source and previous is None:
         service_source.require_upgraded_key_holders(ctx)
-    if container and previous:
+    if (container := change.container) and previous:
         config = service_container.keep_addresses(config, previous, container)
         if not entered.user:
             recorded = saved_options.read_from_root(ctx, previous) or previous
@@ -258,6 +257,36 @@ def add(
     service_changes.require_known_sites(config, previous, leaf, change, sites)
     if not dry_run:
         service_changes.confirm_omissions(ctx, config, previous if previous and leaf else config)
-    if config.backend:
+    if entered.backend:
         return publishing.apply(ctx, service, config, change, dry_run=dry_run)
+    defaults.delete_unwritten_record(ctx, label)
     return deployment.apply(ctx, service, config, change)
+
+
+def _complete(
+    ctx: CLIContext,
+    entered: ServiceDescription,
+    options: Mapping[str, Any],
+    change: service_changes.ServiceChange,
+) -> tuple[ServiceDescription, service_changes.ServiceChange]:
+    """Add what follows from the proxy, the preset, the container and the source."""
+    from broker.cli.commands.cert.services.sites import defaults  # noqa: PLC0415 (as above)
+
+    if (program := "".join(entered.command[:1])).isdecimal():
+        ctx.screen.print_note(
+            f"{program} is taken as a COMMAND; for a port, use --backend {program} --allow NAME"
+        )
+    preset = change.preset
+    if entered.backend:
+        entered, preset = defaults.fill_in(ctx, entered, preset)
+    if entered.source:
+        service_source.require_no_ca_options(service_changes.list_given_options())
+    config, container = description.fill_in_defaults(ctx, entered, preset)
+    if entered.user and config.unit:
+        config = description.fill_in_place(config)
+    config = description.finish(config, options)
+    change = change._replace(preset=preset, container=container)
+    if config.source:
+        config = service_source.choose_names(config, change.names, change.removed, kept=())
+        change = change._replace(names=(), removed=(), takes_source=True)
+    return config, change

@@ -60,7 +60,8 @@ class ServiceChange(NamedTuple):
         takes_source: See `CommandRequest`.
         owns_place: Root's record of a site says that the files in the directory are this service's.
         is_interim: This only obtains the certificate that a site needs, and prints no result.
-        allowed: The names in `--allow`.
+        allowed: The names in `--allow`, or `none`.
+        is_for_everyone: The operator has given `--allow everyone`.
         ends_list: The operator has given `--unset allow`.
     """
 
@@ -78,6 +79,7 @@ class ServiceChange(NamedTuple):
     is_interim: bool = False
     site: SiteResult | None = None
     allowed: tuple[str, ...] = ()
+    is_for_everyone: bool = False
     ends_list: bool = False
 
 
@@ -245,6 +247,7 @@ def _format_options(config: ServiceDescription, names: Sequence[str]) -> dict[st
         "--backend": config.backend,
         "--network": ", ".join(config.networks) or "default",
         "--allow": "its list" if config.has_list else "everyone",
+        "--backend-exposed": flag[config.is_exposed],
         "--to": config.place,
         "--user": config.user,
         "--group-readable": flag[config.group_readable],

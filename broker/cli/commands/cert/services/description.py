@@ -30,6 +30,7 @@ from broker.common.deploy.service import (
 from broker.common.duration import Duration
 from broker.common.text import TEXT_LENGTH_MAX
 from broker.wire.hostname import normalize_dns_name
+from broker.wire.hosts.replacement import EVERYONE
 
 WAIT_MS_MAX = 300_000
 INTERVAL_MS_MIN = 40_000
@@ -45,7 +46,7 @@ def set_options(entered: ServiceDescription, options: Mapping[str, Any]) -> Serv
     reload = fields.pop("reload", () if entered.restart else entered.units)
     restart = fields.pop("restart", entered.units if entered.restart else ())
     if "allow" in fields:
-        fields["has_list"] = bool(fields.pop("allow"))
+        fields["has_list"] = fields.pop("allow") not in {(), (EVERYONE,)}
     for name in _WAITS:
         if name in fields:
             fields[f"{name}_ms"] = _check_wait(name, fields.pop(name))
@@ -159,7 +160,7 @@ def finish(config: ServiceDescription, options: Mapping[str, Any]) -> ServiceDes
     for name in _WAITS:
         if options.get(name) == 0 and not getattr(config, f"{name}_ms"):
             raise _make_wait_error(name)
-    _require_companions(config)
+    _require_companions(config, options.get("allow", ()))
     if any(len(word) > TEXT_LENGTH_MAX for word in config.command + config.root_command):
         raise click.UsageError(
             f"an argument of COMMAND has more than {TEXT_LENGTH_MAX} characters; put it in a script"
@@ -173,11 +174,11 @@ def finish(config: ServiceDescription, options: Mapping[str, Any]) -> ServiceDes
     )
 
 
-def _require_companions(config: ServiceDescription) -> None:
+def _require_companions(config: ServiceDescription, allowed: tuple[str, ...]) -> None:
     reload = "--reload UNIT, --container NAME or a COMMAND"
     for option, value, companion, usage in (
         ("--network", config.networks, config.backend, "--backend [HOST:]PORT"),
-        ("--allow", config.has_list, config.backend, "--backend [HOST:]PORT"),
+        ("--allow", allowed or config.has_list, config.backend, "--backend [HOST:]PORT"),
         ("--user", config.user, config.place, "--to DIR"),
         ("--group-readable", config.group_readable, config.place, "--to DIR"),
         ("--pkcs12", config.pkcs12, config.place, "--to DIR"),
@@ -188,6 +189,8 @@ def _require_companions(config: ServiceDescription) -> None:
     ):
         if value and not companion:
             raise click.UsageError(f"{option} requires {usage}")
+    if config.is_exposed and config.backend and not config.has_list:
+        raise click.UsageError("--backend-exposed requires a site with a list: --allow NAME")
     if config.has_list and config.source:
         raise click.UsageError(
             "--allow needs a certificate from the mesh's CA, not one with --from"

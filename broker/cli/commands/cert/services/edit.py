@@ -43,6 +43,7 @@ _UNSET: dict[str, tuple[str, object]] = {
     "backend": ("backend", ""),
     "network": ("networks", ()),
     "allow": ("allow", ()),
+    "backend-exposed": ("is_exposed", False),
     "to": ("place", ""),
     "user": ("user", ""),
     "group-readable": ("group_readable", False),
@@ -68,6 +69,7 @@ _NODE_FIELDS = {
     "probe_wait": "probe_wait_ms",
     "probe_interval": "probe_interval_ms",
     "require_crl_test": "require_crl_test",
+    "is_exposed": "is_exposed",
 }
 """The parameters that need no setup on the host, and their fields in the configuration."""
 _RELOADERS = ("reload", "restart", "container")
@@ -101,6 +103,8 @@ def edit(
     Run this on the service's host. --probe, --reload and --restart replace the whole list. Without
     options, it deploys and checks the service again. The exit statuses are those of `cert add`.
     """
+    from broker.cli.commands.cert.services.sites import audience  # noqa: PLC0415 (`cert list` is faster without)
+
     certs.check_label(label)
     given = _select_given(options, unset)
     service = certs.ServiceFiles.open(ctx, ctx.create_api_client(), label)
@@ -114,8 +118,12 @@ def edit(
     needs_setup = bool(given.keys() - _NODE_FIELDS or (previous.container and given.get("probes")))
     renames_source = bool(previous.source and (names or removed))
     needs_setup |= renames_source  # root checks the names
-    site = _read_site(ctx, label, given, is_affected=bool(needs_setup or names or removed))
+    affects_site = bool(needs_setup or names or removed or "is_exposed" in given)
+    site = _read_site(ctx, label, given, is_affected=affects_site)
     needs_setup |= site is not None
+    has_site = bool(given.get("backend", site and site.backend))
+    if has_site and (allowed := audience.choose(ctx, label, options["allow"])):
+        given["allow"] = allowed
     if needs_setup:
         saved = replace(
             _read_trusted(ctx, service, previous), backend="", networks=(), has_list=False
@@ -140,11 +148,12 @@ def edit(
         preset=source_use.find_preset(config),
         container=container,
         is_edit=True,
-        allowed=options["allow"],
         ends_list="allow" in unset,
         keeps_setup=not needs_setup,
         keeps_command="command" not in given and config.command == previous.command,
     )
+    change = audience.record_choice(change, given.get("allow", ()))
+    audience.require_no_list_opened(ctx, config, change)
     return _carry_out(ctx, service, config, change, site, dry_run=dry_run)
 
 
@@ -197,11 +206,11 @@ def _keep_site_options(
 ) -> dict[str, Any]:
     """Add the site's options from root's record. Its port is not probed once it is gone."""
     if site is None:
-        return given
+        return {"is_exposed": False} | given if "backend" in given else given
     if not given.get("backend", site.backend):
-        return {"probes": ()} | given
+        return {"probes": (), "is_exposed": False} | given
     kept = {"backend": site.backend, "networks": site.networks, "has_list": bool(site.check)}
-    return kept | given
+    return kept | {"is_exposed": site.is_exposed} | given
 
 
 def _select_given(options: dict[str, Any], unset: tuple[str, ...]) -> dict[str, Any]:
@@ -220,6 +229,8 @@ def _select_given(options: dict[str, Any], unset: tuple[str, ...]) -> dict[str, 
         if name in given:
             raise click.UsageError(f"give either a new value or --unset {word}, not both")
         given[name] = default
+    if "allow" in unset:
+        given.setdefault("is_exposed", False)
     if given.get("probes") == NO_PROBE:
         given["probes"] = ()
     return given

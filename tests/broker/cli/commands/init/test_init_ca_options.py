@@ -66,7 +66,9 @@ def test_interactive_init_prompts_for_permitted_domains(home: Path) -> None:
     assert status == Exit.OK, shown
     assert {"lan", "fritz.box"} < {*list_permitted_subtrees(load_ca_certificates(home)[1])}
     assert b"HOST.lan" in shown
-    assert b"cert add wiki --backend 3000 " in shown  # the name defaults to wiki.lan
+    assert (
+        b"cert add wiki --backend 3000 --allow everyone " in shown
+    )  # the name defaults to wiki.lan
     assert b"home.internal" not in shown
 
 

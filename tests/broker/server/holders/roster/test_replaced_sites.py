@@ -37,7 +37,15 @@ def test_steps_never_open_a_guarded_site(mesh, reported, listed):
     steps = mesh["atlas"].ask(Service.CONSOLE, GetMember("nas"), MemberView).replacement
     (line,) = (step.command for step in steps if "--backend" in step.command)
     assert ("--allow none" in line) == (reported or listed)
+    assert ("--allow everyone" in line) != (reported or listed)
     assert "anna" not in str(steps)
+
+
+def test_steps_keep_an_accepted_exposure(mesh):
+    setup = ServiceSetup(backend="app:80", has_list=True, is_exposed=True)
+    report(mesh, replace(issue(mesh), setup=setup))
+    steps = mesh["atlas"].ask(Service.CONSOLE, GetMember("nas"), MemberView).replacement
+    assert any("--allow none --backend-exposed" in step.command for step in steps)
 
 
 def test_last_list_of_a_revoked_host_omits_those_who_were_removed(mesh):

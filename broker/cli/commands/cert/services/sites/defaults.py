@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from broker.cli.commands.cert.services import certs
 from broker.cli.commands.cert.services import container as service_container
+from broker.cli.commands.cert.services.changes import ServiceChange
 from broker.cli.context import CLIContext
 from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.common.deploy.service import ServiceDescription
@@ -62,24 +63,43 @@ def _fill_in_container(ctx: CLIContext, entered: ServiceDescription) -> ServiceD
     )
 
 
-def require_no_site(ctx: CLIContext, label: str, place: str, *, dry_run: bool) -> None:
-    """Refuse a `cert add` without --backend that would leave a site without its options.
+def keep_site(
+    ctx: CLIContext, service: certs.ServiceFiles, config: ServiceDescription, change: ServiceChange
+) -> tuple[ServiceDescription, ServiceChange]:
+    """Return what a `cert add` without --backend does, so that no site loses its options.
 
-    One may put back the site's missing certificate, without which its proxy does not start.
+    It may only deploy the site's files, as the steps for a replaced host do: a proxy does not
+    start without them. A service that still has its options keeps them.
     """
-    if dry_run:
-        raise click.UsageError("--dry-run requires --backend [HOST:]PORT")
-    record = site_records.read_own(ctx.home, label)
-    if record and record.is_written:
-        with run_as_root_if_started_as_root() as is_root:
-            if is_root and place == record.place and not os.path.lexists(f"{place}/key.pem"):
-                return
-        raise ConflictError(
-            f"{label} has the site {record.file}, and this command lacks its --backend; nothing "
-            "was changed",
-            hint=f"add --backend {record.backend}; to end the site, run: "
-            + with_sudo(ctx.format_command(f"cert edit {label} --unset backend")),
-        )
+    record = site_records.read_own(ctx.home, config.label)
+    if record is None or not record.is_written:
+        return config, change
     with run_as_root_if_started_as_root() as is_root:
-        if record and is_root:  # it was waiting for its certificate, and is no longer wanted
+        is_site_place = is_root and config.place == record.place
+        is_missing = is_site_place and not os.path.lexists(f"{config.place}/key.pem")
+    is_only_files = not (config.has_reload or config.probes or change.names or change.removed)
+    if is_site_place and is_only_files:
+        previous = service.read_config()
+        if is_missing or previous is None or not previous.backend:
+            return config, change._replace(owns_place=True)
+        if _describe_files(previous) == _describe_files(config):
+            return previous, change._replace(keeps_setup=True, keeps_command=True)
+    raise ConflictError(
+        f"{config.label} has the site {record.file}, and this command lacks its --backend; nothing "
+        "was changed",
+        hint=f"add --backend {record.backend}; to end the site, run: "
+        + with_sudo(ctx.format_command(f"cert edit {config.label} --unset backend")),
+    )
+
+
+def _describe_files(config: ServiceDescription) -> tuple[object, ...]:
+    ownership = (config.place, config.user, config.group_readable)
+    return (*ownership, config.key, config.pkcs12, config.dns_common_name, config.source)
+
+
+def delete_unwritten_record(ctx: CLIContext, label: str) -> None:
+    """Forget a site that was waiting for its certificate, and is no longer wanted."""
+    record = site_records.read_own(ctx.home, label)
+    with run_as_root_if_started_as_root() as is_root:
+        if record and is_root and not record.is_written:
             site_records.delete(label)

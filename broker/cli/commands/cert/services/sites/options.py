@@ -18,7 +18,7 @@ from broker.common.settings.advertised_addresses import join_host_port, split_ho
 from broker.common.settings.sections import DEFAULT_NETWORKS
 from broker.wire.authority.policy import GetPolicy
 from broker.wire.hostname import is_dns_name, looks_like_ip_address
-from broker.wire.hosts.replacement import NETWORKS_MAX
+from broker.wire.hosts.replacement import EVERYONE, NETWORKS_MAX
 from broker.wire.people.sites import NAME_BYTES_MAX, NAMES_MAX
 
 ANY = ("any",)
@@ -63,18 +63,23 @@ def parse_networks(
     return tuple(dict.fromkeys(str(ip_network(value)) for value in values))
 
 
-def parse_allowed(
-    _ctx: click.Context, _param: click.Parameter, values: tuple[str, ...]
-) -> tuple[str, ...]:
-    names = tuple(dict.fromkeys(name.strip() for value in values for name in value.split(",")))
+def check_allowed(values: Sequence[str]) -> tuple[str, ...]:
+    """Return the names in `--allow`, which has been split at its commas."""
+    names = tuple(dict.fromkeys(value.strip() for value in values))
     if len(names) > NAMES_MAX:
-        raise click.BadParameter(f"at most {NAMES_MAX} names are allowed")
+        raise click.UsageError(f"--allow takes at most {NAMES_MAX} names")
     for name in names:
-        if not (name.isprintable() and 0 < len(name.encode()) <= NAME_BYTES_MAX):
-            raise click.BadParameter(f"{name[:80]!r} is not a person, host:NAME or device:NAME")
-    if NOBODY in names and len(names) > 1:
-        raise click.BadParameter(f"give names, or only {NOBODY}")
+        if not is_name(name):
+            raise click.UsageError(
+                f"--allow: {name[:80]!r} is not a person, host:NAME or device:NAME"
+            )
+        if name in {NOBODY, EVERYONE} and len(names) > 1:
+            raise click.UsageError(f"--allow takes names, or only {name}")
     return names
+
+
+def is_name(text: str) -> bool:
+    return text.isprintable() and 0 < len(text.encode()) <= NAME_BYTES_MAX
 
 
 def _is_network(text: str) -> bool:
