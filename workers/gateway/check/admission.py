@@ -16,7 +16,7 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from broker.common.certfiles.x509_fields import PARSE_ERRORS, load_third_party_certificate
-from broker.common.sealed_lists import HostLists
+from broker.common.sealed_lists import HostLists, get_listed_id
 from broker.wire.revocation.checks import MEMBER_PREFIX, NO_HOLDERS, RevokedHolders
 from broker.wire.revocation.site_lists import LABEL_LENGTH_MAX, SITE_PREFIX, SealedLists
 from workers.shared.certificates import revoked
@@ -61,6 +61,7 @@ class Holder(NamedTuple):
     identity: revoked.CertificateIdentity
     not_before: float
     not_after: float
+    listed_id: str
 
 
 def parse_path(path: str) -> Site | None:
@@ -139,7 +140,7 @@ class CertificateChecker:
             raise RefusedError("revoked")
         if not holder.not_before <= now <= holder.not_after:
             raise RefusedError("expired")
-        if site.service and (user := self._find_user(site.service, holder.identity.holder_id)):
+        if site.service and (user := self._find_user(site.service, holder.listed_id)):
             return user
         if site.permitted is not None and holder.name not in site.permitted:
             raise RefusedError("not-permitted")
@@ -153,11 +154,13 @@ class CertificateChecker:
             if not signers:
                 raise RefusedError("invalid")
             issuer_not_after = max(issuer.not_valid_after_utc for issuer in signers)
+            identity = revoked.read_identity(leaf)
             return Holder(
                 _read_holder_name(leaf),
-                revoked.read_identity(leaf),
+                identity,
                 leaf.not_valid_before_utc.timestamp(),
                 min(leaf.not_valid_after_utc, issuer_not_after).timestamp(),
+                get_listed_id(identity.holder_id, identity.serial),
             )
         except PARSE_ERRORS:
             raise RefusedError("invalid") from None
