@@ -253,7 +253,7 @@ bench: $(DEV) ## run the benchmarks and save the manual's figures in bench/resul
 
 .PHONY: docs
 docs: reference ## build the documentation as a searchable site: .site/html/index.html
-	@sh contrib/site/build.sh
+	@PROJECT_PYTHON=$(BIN)/python sh contrib/site/build.sh
 
 .PHONY: docs-check
 docs-check: docs ## build the site, and test its search in a browser (needs chromium)

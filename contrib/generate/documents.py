@@ -30,6 +30,7 @@ from contrib.generate.markdown_tables import (
     get_docstring_first_line,
     read_enum_member_docstring,
     render_markdown_table,
+    replace_sections,
     tag,
 )
 from tests.support.allowed import ALLOWED, EVERYONE
@@ -42,7 +43,7 @@ GENERATED_PAGES = (
     DOCS / "reference" / "metrics.md",
     *(
         DOCS / "reference" / f"{name}.md"
-        for name in ("commands", "errors", "problems", "services", "settings", "http", "states")
+        for name in ("commands", "errors", "problems", "services", "settings", "states")
     ),
     DOCS / "reference" / "performance.md",
     DOCS / "contributing" / "benchmarks.md",
@@ -62,12 +63,9 @@ def get_doc_section_generators(page: str) -> dict[str, Callable[[], str]]:
     """Map each section marker to its generator. `page` is the page's current text."""
     return {
         "shared-options": reference.render_global_options,
-        "commands": reference.render_cli_command_reference,
+        "commands": reference.render_command_index,
         "exits": reference.render_exit_statuses,
         "settings": lambda: reference.settings(page),
-        "routes-local": lambda: reference.render_api_route_table("openapi.json"),
-        "routes-enroll": lambda: reference.render_api_route_table("openapi-enroll.json"),
-        "routes-mesh": lambda: reference.render_api_route_table("openapi-mesh.json"),
         "requests": _render_requests_table,
         "rights-sockets": _render_permissions_table,
         "rights-forwarded": _render_forwardable_requests,
@@ -89,8 +87,6 @@ def get_doc_section_generators(page: str) -> dict[str, Callable[[], str]]:
         "presets": presets.render_table,
         "profiles": _render_profiles_table,
         "metrics": monitoring.render_metrics_table,
-        "alerts": monitoring.render_alerts_table,
-        "log-events": monitoring.render_log_events_table,
         **figures.get_generators(),
         **contacts.get_generators(),
     }
@@ -105,11 +101,7 @@ def render_root_help(width: int) -> str:
 
 def regenerate_doc_page(text: str) -> str:
     """Return the page with all generated sections updated."""
-    for name, generate in get_doc_section_generators(text).items():
-        before, mark, rest = text.partition(f"<!-- {name} -->\n")
-        if mark:
-            text = f"{before}{mark}{generate()}\n<!-- end -->{rest.partition('<!-- end -->')[2]}"
-    return text
+    return replace_sections(text, get_doc_section_generators(text))
 
 
 def _render_states_table(table: vocabulary.Table) -> str:

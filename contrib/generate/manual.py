@@ -1,4 +1,4 @@
-"""Generate man pages for `certmesh` and each top-level command.
+"""Generate man pages for `certmesh`, each top-level command and the HTTP APIs.
 
 `make man` runs `python -m contrib.generate.manual DIRECTORY`. See man-pages(7) and groff_man(7) for
 the format.
@@ -17,8 +17,12 @@ from broker.cli.root_command import COMMANDS, root
 from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.version import get_installed_version
 from contrib.generate.markdown_tables import read_enum_member_docstring
+from contrib.generate.openapi_files import apis_by_file_name
+from contrib.generate.reference import describe_token_scope, iter_leaf_commands
+from workers.shared.httpserver.openapi import LOCAL
 
 SECTION = "1"
+API_PAGE = "man7/certmesh-api.7"
 FILES = (
     ("/var/lib/certmesh", "Default home directory for root."),
     ("~/.local/state/certmesh", "Default home directory for other users."),
@@ -33,7 +37,7 @@ VARIABLES = (
 
 
 def render_man_pages() -> Mapping[str, str]:
-    """Map each man page's file name to its text."""
+    """Map the file name of each command's man page to its text."""
     top = click.Context(root, info_name="certmesh")
     pages = {f"certmesh.{SECTION}": "\n".join(_render_main_page(top)) + "\n"}
     for name in COMMANDS:
@@ -42,6 +46,23 @@ def render_man_pages() -> Mapping[str, str]:
         context = click.Context(command, info_name=name, parent=top)
         pages[f"certmesh-{name}.{SECTION}"] = "\n".join(_render_command_page(context)) + "\n"
     return pages
+
+
+def render_api_page() -> str:
+    """Return the text of `API_PAGE`, which lists the routes of the three HTTP APIs."""
+    lines = [
+        *_render_header("certmesh-api", "7", "The routes of a node's HTTP APIs"),
+        ".SH DESCRIPTION",
+        "The OpenAPI documents in certmesh's manual describe the requests and responses.",
+    ]
+    for file, (api, routes) in apis_by_file_name().items():
+        lines += [f".SH {api.title.removeprefix('certmesh: ').upper()}"]
+        lines += [_escape_groff(f"{api.description} See {file}.")]
+        for route in routes:
+            scope = f" Token scope: {describe_token_scope(route.scope)}." if api is LOCAL else ""
+            name = f"{route.method} {route.path}"
+            lines += _render_definition_list_item(name, route.summary + scope)
+    return "\n".join([*lines, ".SH SEE ALSO", ".BR certmesh (1)"]) + "\n"
 
 
 def _render_main_page(context: click.Context) -> Iterator[str]:
@@ -63,6 +84,8 @@ def _render_main_page(context: click.Context) -> Iterator[str]:
         yield f".SH {heading}"
         for name, meaning in rows:
             yield from _render_definition_list_item(name, meaning)
+    yield ".SH SEE ALSO"
+    yield r".BR certmesh\-api (7)"
 
 
 def _render_command_page(context: click.Context) -> Iterator[str]:
@@ -75,11 +98,8 @@ def _render_command_page(context: click.Context) -> Iterator[str]:
         yield from _render_description(context)
     else:
         yield ".SH COMMANDS"
-        for name in command.list_commands(context):
-            subcommand = command.get_command(context, name)
-            assert subcommand is not None, name
-            subcontext = click.Context(subcommand, info_name=name, parent=context)
-            yield f".SS {_escape_groff(f'{context.info_name} {name}')}"
+        for subcontext in iter_leaf_commands(context):
+            yield f".SS {_escape_groff(subcontext.command_path.removeprefix('certmesh '))}"
             yield from _render_usage(subcontext)
             yield ".PP"
             yield from _render_description(subcontext)
@@ -90,10 +110,14 @@ def _render_command_page(context: click.Context) -> Iterator[str]:
 def _render_title_and_name(context: click.Context, help_text: str) -> Iterator[str]:
     name = context.command_path.replace(" ", "-")
     first = inspect.cleandoc(help_text).split("\n\n")[0].replace("\n", " ").rstrip(".")
-    yield f'.TH {name.upper()} {SECTION} "" "certmesh {get_installed_version()}" "certmesh manual"'
+    return _render_header(name, SECTION, first)
+
+
+def _render_header(name: str, section: str, summary: str) -> Iterator[str]:
+    yield f'.TH {name.upper()} {section} "" "certmesh {get_installed_version()}" "certmesh manual"'
     yield from (".ad l", ".nh")  # no justification or hyphenation, so commands can be copied
     yield ".SH NAME"
-    yield rf"{_escape_groff(name)} \- {_escape_groff(first)}"
+    yield rf"{_escape_groff(name)} \- {_escape_groff(summary)}"
 
 
 def _render_usage(context: click.Context) -> Iterator[str]:
@@ -134,11 +158,11 @@ def _escape_groff(text: str) -> str:
 
 
 def main(directory: Path) -> None:
-    """Write all man pages to `directory`/man1."""
-    section_dir = directory / f"man{SECTION}"
-    section_dir.mkdir(parents=True, exist_ok=True)
-    for name, text in render_man_pages().items():
-        (section_dir / name).write_text(text, encoding="utf-8")
+    """Write all man pages to their sections in `directory`."""
+    pages = {f"man{SECTION}/{name}": text for name, text in render_man_pages().items()}
+    for name, text in {**pages, API_PAGE: render_api_page()}.items():
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).write_text(text, encoding="utf-8")
 
 
 if __name__ == "__main__":

@@ -2,10 +2,19 @@
 
 import inspect
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import Enum
 
 BAR = "\\|"
+
+
+def replace_sections(text: str, generators: Mapping[str, Callable[[], str]]) -> str:
+    """Replace what a page has between each `<!-- NAME -->` and the next `<!-- end -->`."""
+    for name, generate in generators.items():
+        before, mark, rest = text.partition(f"<!-- {name} -->\n")
+        if mark:
+            text = f"{before}{mark}{generate()}\n<!-- end -->{rest.partition('<!-- end -->')[2]}"
+    return text
 
 
 def render_markdown_table(heading: Sequence[str], rows: Iterable[Sequence[str]]) -> str:

@@ -1,19 +1,15 @@
 """Generate docs/reference/metrics.md and read the shipped Prometheus queries."""
 
 import json
-import logging
 import re
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, get_args
+from typing import Any
 
 import yaml  # installed as a dependency of schemathesis
 
-from broker.common.runtime.log_events import EventName
-from broker.common.runtime.logs import get_default_log_level
-from broker.wire.journal.facts import AnyFact
 from broker.wire.monitoring.metrics import PREFIX, Metric
-from contrib.generate.markdown_tables import read_enum_member_docstring, render_markdown_table, tag
+from contrib.generate.markdown_tables import render_markdown_table
 
 CONTRIB = Path(__file__).parents[2] / "contrib"
 ALERTS = CONTRIB / "prometheus" / "alerts.yml"
@@ -33,35 +29,6 @@ def render_metrics_table() -> str:
         for metric in Metric
     )
     return render_markdown_table(("Name", "Type", "Labels", "Meaning"), rows)
-
-
-def render_alerts_table() -> str:
-    """Return the table of the shipped alert rules."""
-    rows = (
-        (
-            f"`{rule['alert']}`",
-            rule["labels"]["severity"],
-            rule.get("for", "immediately"),
-            " ".join(_replace_template_variables(rule["annotations"]["description"]).split()),
-        )
-        for rule in load_alert_rules()
-    )
-    return render_markdown_table(("Alert", "Severity", "After", "Description"), rows)
-
-
-def render_log_events_table() -> str:
-    """Return the table of log events."""
-    audit_events = {tag(fact) for fact in get_args(AnyFact)}
-    rows = (
-        (
-            f"`{event}`",
-            logging.getLevelName(get_default_log_level(event)).lower(),
-            "yes" if event.value in audit_events else "-",
-            read_enum_member_docstring(EventName, event),
-        )
-        for event in EventName
-    )
-    return render_markdown_table(("Event", "Default level", "In the audit log", "Meaning"), rows)
 
 
 def load_alert_rules() -> list[dict[str, Any]]:
@@ -92,9 +59,3 @@ def list_exported_metric_names() -> set[str]:
     plain = {metric.prometheus_name for metric in Metric if metric.kind != "histogram"}
     histograms = {metric.prometheus_name for metric in Metric if metric.kind == "histogram"}
     return plain | {name + suffix for name in histograms for suffix in HISTOGRAM}
-
-
-def _replace_template_variables(text: str) -> str:
-    """Replace the template variables in an alert description with placeholders."""
-    text = re.sub(r"\{\{ \$labels\.(\w+) \}\}", lambda found: found[1].upper(), text)
-    return re.sub(r"\{\{ \$value[^}]*\}\}", "N", text)

@@ -1,6 +1,7 @@
 """Generate the command, settings, route and message tables in the docs."""
 
 import inspect
+import logging
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Literal, get_args, get_origin, get_type_hints
@@ -16,8 +17,11 @@ from broker.cli.terminal.exit_status import get_exit_status_for_error_code
 from broker.common.duration import Duration, format_duration_exact
 from broker.common.errors import map_error_codes_to_classes
 from broker.common.runtime.exit_codes import Exit
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.logs import get_default_log_level
 from broker.common.settings.sections import NOTIFICATION_EVENTS, Settings
 from broker.common.settings.validation import SettingsSection
+from broker.wire.journal.facts import AnyFact
 from contrib.generate.markdown_tables import (
     get_docstring_first_line,
     read_enum_member_docstring,
@@ -25,12 +29,16 @@ from contrib.generate.markdown_tables import (
     tag,
 )
 from contrib.generate.openapi_files import apis_by_file_name
-from contrib.generate.screens import render_example_output
 from workers.shared.httpserver.problem import get_http_status_for_error_code
 
 MISSING_DESCRIPTION = "(description missing)"
 """Placeholder for a new setting's description. A test fails while it is present."""
 
+_SAMPLE_MESH = (
+    "The example output comes from a sample mesh, in which `atlas` is the primary and `nas` a "
+    "standby. A hook fails on `pi`, `usb` has been offline since yesterday, and a tablet is "
+    "waiting for approval."
+)
 _SETTING = re.compile(r"^\| `([a-z_.]+)` \|.*\| ([^|]+) \|$", re.MULTILINE)
 
 
@@ -48,11 +56,37 @@ def render_global_options() -> str:
     return _render_options_table(build_global_options(hidden=False), context)
 
 
-def render_cli_command_reference() -> str:
+def iter_commands() -> Iterator[click.Context]:
+    """Yield every command that is not a group."""
+    return iter_leaf_commands(click.Context(root, info_name="certmesh"))
+
+
+def iter_leaf_commands(context: click.Context) -> Iterator[click.Context]:
+    """Yield the commands of a group and of its subgroups, or else the command itself."""
+    command = context.command
+    if not isinstance(command, click.Group):
+        yield context
+        return
+    for name in command.list_commands(context):
+        subcommand = command.get_command(context, name)
+        assert subcommand is not None, name
+        yield from iter_leaf_commands(click.Context(subcommand, info_name=name, parent=context))
+
+
+def render_command_index() -> str:
+    """Return a line for each command, with the first paragraph of its help."""
+    lines = []
+    for context in iter_commands():
+        summary = _convert_help_text_to_markdown(context.command.help or "").partition("\n")[0]
+        lines.append(f"- `{context.command_path.removeprefix('certmesh ')}`: {summary}")
+    return "\n".join(lines)
+
+
+def render_cli_command_reference(transcripts: Mapping[str, str]) -> str:
     """Return every command with its usage, its help, its options and any example output."""
-    parts: list[str] = []
-    outputs = render_example_output()
-    for context in _leaf_command_contexts(root, click.Context(root, info_name="certmesh")):
+    parts = [_SAMPLE_MESH, ""] if transcripts else []
+    outputs = dict(transcripts)
+    for context in iter_commands():
         command = context.command
         usage = " ".join(command.collect_usage_pieces(context)[1:])
         parts += [f"### {context.command_path}", ""]
@@ -70,20 +104,6 @@ def render_cli_command_reference() -> str:
         parts += (f"{outputs.pop(line)}\n" for line in shown)
     assert not outputs, f"no command for the example output of {list(outputs)}"
     return "\n".join(parts).rstrip()
-
-
-def _leaf_command_contexts(
-    command: click.Command, context: click.Context
-) -> Iterator[click.Context]:
-    if not isinstance(command, click.Group):
-        yield context
-        return
-    for name in command.list_commands(context):
-        subcommand = command.get_command(context, name)
-        assert subcommand is not None, name
-        yield from _leaf_command_contexts(
-            subcommand, click.Context(subcommand, info_name=name, parent=context)
-        )
 
 
 def _render_options_table(params: Sequence[click.Parameter], context: click.Context) -> str:
@@ -174,7 +194,7 @@ def render_api_route_table(file: str) -> str:
             (
                 (
                     f"`{r.method} {r.path}`",
-                    _describe_token_scope(r.scope),
+                    describe_token_scope(r.scope),
                     _convert_help_text_to_markdown(r.summary),
                 )
                 for r in api_routes
@@ -186,7 +206,8 @@ def render_api_route_table(file: str) -> str:
     return render_markdown_table(("Route", "Meaning"), rows)
 
 
-def _describe_token_scope(scope: str) -> str:
+def describe_token_scope(scope: str) -> str:
+    """Say who may call a route of the admin API."""
     words = {"none": "no authentication", "any": "any token", "uid": "local socket only"}
     return words.get(scope, f"`{scope}`")
 
@@ -204,6 +225,21 @@ def render_wire_message_table(kinds: Sequence[type[msgspec.Struct]], heading: st
         for kind in kinds
     )
     return render_markdown_table((heading, "Fields", "Meaning"), rows)
+
+
+def render_log_events_table() -> str:
+    """Return the table of log events."""
+    audit_events = {tag(fact) for fact in get_args(AnyFact)}
+    rows = (
+        (
+            f"`{event}`",
+            logging.getLevelName(get_default_log_level(event)).lower(),
+            "yes" if event.value in audit_events else "-",
+            read_enum_member_docstring(EventName, event),
+        )
+        for event in EventName
+    )
+    return render_markdown_table(("Event", "Default level", "In the audit log", "Meaning"), rows)
 
 
 def errors() -> str:

@@ -1,4 +1,4 @@
-"""Generate the example output of read-only commands, for docs/reference/commands.md.
+"""Generate the example output of read-only commands, for the site's page of commands.
 
 The real CLI runs with a frozen clock against a fake console that serves `tests.support.small_mesh`.
 """

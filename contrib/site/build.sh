@@ -3,6 +3,8 @@
 set -eu
 cd "$(dirname "$0")/../.."
 python=${PYTHON:-python3}
+# The full reference is rendered from the code, so it needs a Python that has certmesh's dependencies.
+project_python=${PROJECT_PYTHON:-.venv/bin/python}
 site=.site
 lock=contrib/locks/docs.lock
 
@@ -24,6 +26,7 @@ fi
 rm -rf "$site/pages" "$site/html"
 mkdir -p "$site/pages"
 cp -r docs/. LICENSE "$site/pages/"
+"$project_python" -m contrib.generate.full_reference "$site/pages"
 # The README and the changelog move next to the other pages, so their links lose the docs/ prefix.
 sed 's,](docs/,](,g' README.md > "$site/pages/index.md"
 sed 's,](docs/,](,g' CHANGELOG.md > "$site/pages/CHANGELOG.md"
