@@ -56,7 +56,7 @@ cat /var/lib/certmesh.removed/keys >&2 || :
 # Only now are the files of the old version gone.
 if [ -d /run/systemd/system ]; then
     systemctl daemon-reload
-    [ ! -d /etc/certmesh-sites ] || /usr/lib/certmesh/bin/python3 -I -m broker.cli.service.site_units || :
+    [ ! -e /var/lib/certmesh/certmesh.toml ] || /usr/lib/certmesh/bin/python3 -I -m broker.cli.service.site_units || :
     was_active=
     if systemctl --quiet is-active certmesh.service; then
         was_active=yes

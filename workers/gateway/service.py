@@ -82,7 +82,7 @@ class Gateway:
             from workers.gateway.check import server as check_server  # noqa: PLC0415 (off by default)
 
             parse_host_and_port(self._listen.check)
-            self.check = check_server.RevocationCheck(settings, broker, limits)
+            self.check = check_server.RevocationCheck(settings, paths, broker, limits)
         self._held_check: socket | None = None
         if activation.has_socket():
             self._held_check = adopt_tcp_listener(activation.DESCRIPTOR, self._listen.check)

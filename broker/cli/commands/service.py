@@ -155,8 +155,7 @@ def uninstall(ctx: CLIContext, *, purge: bool, mesh: str, dry_run: bool) -> int:
             _confirm_purge(ctx, mesh)
     if not dry_run:
         apply_steps_or_roll_back(steps, ctx.screen.warn)
-        if purge:
-            site_units.update(ctx.home)
+        site_units.update(ctx.home)
     _print_systemd_unit_change_steps(ctx, "uninstall", unit, steps, dry_run=dry_run)
     return Exit.OK
 

@@ -17,7 +17,7 @@ from broker.cli.node import privileges
 from broker.cli.node.system_tools import relocate_path_under_root
 from broker.common import path_checks
 from broker.common.errors import ConflictError, SettingsError
-from broker.common.host.systemd import ROOT_VARIABLE
+from broker.common.host.systemd import ROOT_VARIABLE, get_unit_stem
 
 ACCOUNT = privileges.ACCOUNT
 PACKAGED_PROGRAM = "/usr/lib/certmesh/bin/certmesh"
@@ -66,8 +66,7 @@ class SystemdUnit(msgspec.Struct, frozen=True):
     @property
     def name(self) -> str:
         """The unit name, derived from the home directory so that several nodes can coexist."""
-        base = self.home.name
-        return f"{base if base.startswith(ACCOUNT) else f'{ACCOUNT}-{base}'}.service"
+        return f"{get_unit_stem(self.home)}.service"
 
     @property
     def file(self) -> Path:

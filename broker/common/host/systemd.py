@@ -11,3 +11,8 @@ SYSTEMD_RUNTIME_DIR = Path("/run/systemd/system")
 
 def is_systemd_running() -> bool:
     return os.path.isdir(os.environ.get(ROOT_VARIABLE, "") + str(SYSTEMD_RUNTIME_DIR))  # noqa: PTH112 (pathlib raises if access is denied)
+
+
+def get_unit_stem(home: Path) -> str:
+    """Return how the names of a node's units start, so that several nodes can coexist."""
+    return home.name if home.name.startswith("certmesh") else f"certmesh-{home.name}"

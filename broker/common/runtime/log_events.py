@@ -146,6 +146,8 @@ class EventName(StrEnum):
     """A listener is accepting connections."""
     LISTENER_RELOADED = "listener.reloaded"
     """A listener loaded a new certificate."""
+    SITE_DISCONNECT_FAILED = "site.disconnect_failed"
+    """Open connections to a guarded site cannot be closed; `reason` says why."""
     TLS_HANDSHAKE_FAILED = "tls.handshake_failed"
     """An inbound TLS handshake failed. Logged at most once a minute per source."""
     AUTH_FAILED = "auth.failed"
@@ -311,6 +313,7 @@ WARNING_EVENTS = frozenset(
         EventName.HOOK_GIVEN_UP,
         EventName.JOIN_REFUSED,
         EventName.LISTENER_DELAYED,
+        EventName.SITE_DISCONNECT_FAILED,
         EventName.MEMBER_DOUBLED,
         EventName.NOTICE_DROPPED,
         EventName.NOTICE_FAILED,

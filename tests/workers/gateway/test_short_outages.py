@@ -30,6 +30,7 @@ class FalteringBroker:
 
     def __init__(self, node, refusals):
         self._node, self._refusals = node, list(refusals)
+        self.paths = node.broker.paths
 
     async def ask(self, request, reply):
         if not self._refusals:
@@ -54,7 +55,8 @@ def atlas(home):
 
 @asynccontextmanager
 async def listening(broker):
-    check = RevocationCheck(Settings(ocsp=OCSPSettings(enabled=True)), broker, HTTPServerLimits())
+    settings = Settings(ocsp=OCSPSettings(enabled=True))
+    check = RevocationCheck(settings, broker.paths, broker, HTTPServerLimits())
     listener = create_server(("127.0.0.1", 0))
     listener.setblocking(False)
     check.server.open(listener, None)

@@ -146,6 +146,18 @@ class CertificateChecker:
             raise RefusedError("not-permitted")
         return holder.name
 
+    def is_withdrawn(self, service: str, proxy: str, header_value: str, now: int) -> bool:
+        """Return whether a certificate that a service's list has admitted has lost that access.
+
+        Its expiry does not count, because a connection can outlast a renewal.
+        """
+        try:
+            holder = self._identify(decode_header(proxy, [header_value]))
+        except RefusedError:
+            return True
+        is_listed = self._find_user(service, holder.listed_id)
+        return not is_listed or self._revocations.cover(holder.identity, now)
+
     def _verify(self, der: bytes) -> Holder:
         try:
             leaf = load_third_party_certificate(der)

@@ -15,12 +15,14 @@ from msgspec.structs import replace
 
 from broker.common.clock import wall_clock_s
 from broker.common.errors import MeshError
+from broker.common.runtime.paths import Paths
 from broker.common.sealed_lists import HostLists
 from broker.common.settings.sections import Settings
 from broker.wire.revocation.checks import VERDICT_HEADER, CheckState, GetCheckState
-from broker.wire.revocation.site_lists import GetSiteLists, SiteListsReply
+from broker.wire.revocation.site_lists import GetSiteLists, SiteChecks, SiteListsReply
 from workers.gateway.check import admission, proof, refusal_page
 from workers.gateway.check.asked_sites import AskedSites
+from workers.gateway.check.closer import ConnectionCloser
 from workers.gateway.trust_page.ocsp_routes import build_ocsp_routes
 from workers.shared.httpserver.connection import Connection, make_response_with_default_headers
 from workers.shared.httpserver.dispatch import RequestDispatcher, identify_caller_by_address
@@ -45,7 +47,7 @@ class RevocationCheck:
     """Answers a proxy's subrequests, and keeps the CRL for them up to date."""
 
     def __init__(
-        self, settings: Settings, broker: BrokerRequester, limits: HTTPServerLimits
+        self, settings: Settings, paths: Paths, broker: BrokerRequester, limits: HTTPServerLimits
     ) -> None:
         self._broker = broker
         self._trust = CACertificateAndCRLCache()
@@ -53,6 +55,7 @@ class RevocationCheck:
         self._loaded = GetCheckState()
         self._lists_version = (0, 0)
         self._asked = AskedSites()
+        self._closer = ConnectionCloser(paths)
         self._host = ""
         self._contact = settings.check.contact
         self._has_loaded = asyncio.Event()
@@ -83,18 +86,20 @@ class RevocationCheck:
             self._refresher.cancel()
             with suppress(asyncio.CancelledError):
                 await self._refresher
+        await self._closer.close()
 
     async def _refresh_forever(self) -> None:
         try:
             while True:
                 with suppress(MeshError):
                     await self._refresh()
+                self._closer.poll()
                 await asyncio.sleep(REFRESH_S)
         finally:
             self._checker = admission.CertificateChecker((), b"")  # fail closed
 
     async def _refresh(self) -> None:
-        report = replace(self._loaded, site_checks=self._asked.report(self._lists_version))
+        report = replace(self._loaded, site_checks=self._build_report())
         state = await self._broker.ask(report, CheckState)
         if state.version != self._loaded.version:
             trust = await self._trust.read(self._broker)
@@ -103,10 +108,17 @@ class RevocationCheck:
             self._checker = admission.CertificateChecker(
                 state.issuers, trust.crl, state.serials, state.holders, lists
             )
+            if sites.bundle_sequence:  # without a trust bundle, nobody is known to be removed
+                self._closer.judge(self._checker)
             self._lists_version = (sites.term, sites.bundle_sequence)
             self._host = sites.host
             self._loaded = GetCheckState(state.version, trust.crl_number if trust.crl else 0)
         self._has_loaded.set()
+
+    def _build_report(self) -> SiteChecks | None:
+        empty = SiteChecks(*self._lists_version)
+        report = self._closer.add_progress(self._asked.report(self._lists_version) or empty)
+        return None if report == empty else report
 
     async def _wait_for_first_load(self) -> None:
         if not self._has_loaded.is_set():
@@ -142,6 +154,8 @@ class RevocationCheck:
             name = self._checker.admit(site, values, wall_clock_s())
         except admission.RefusedError as error:
             return self._refuse(site, error.verdict)
+        if site.service:
+            self._closer.remember(site, request, values[0])
         return proof.build_admission(request, site.proxy, name)
 
     def _refuse(self, site: admission.Site, verdict: admission.Verdict) -> web.Response:
