@@ -83,4 +83,5 @@ fi
 /usr/share/doc/certmesh
 /usr/share/fish
 /usr/share/man/man1/*
+/usr/share/man/man7/*
 /usr/share/zsh

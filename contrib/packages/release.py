@@ -67,7 +67,8 @@ def _check(out: Path, revision: int, fingerprint: str) -> None:
 def _build_manual(directory: Path) -> None:
     print("building the manual ...", file=sys.stderr)
     command = ("sh", CHECKOUT / "contrib/site/build.sh")
-    subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
+    environ = {**os.environ, "PROJECT_PYTHON": sys.executable}
+    subprocess.run(command, check=True, stdout=subprocess.DEVNULL, env=environ)
     # Sphinx's hidden cache has paths of this machine.
     shutil.copytree(CHECKOUT / ".site/html", directory, ignore=shutil.ignore_patterns(".*"))
 

@@ -8,7 +8,7 @@ import tempfile
 from pathlib import Path
 
 from broker.common.runtime import bundle
-from contrib.generate.manual import render_man_pages
+from contrib.generate.manual import API_PAGE, render_api_page, render_man_pages
 from contrib.packages import manual, runtime, targets
 from contrib.packages.targets import CHECKOUT, PREFIX, SITE_PACKAGES, Target
 
@@ -36,6 +36,7 @@ def lay_out(tree: Path, target: Target, revision: int = 1) -> None:
     put(tree / "usr/lib/systemd/system/certmesh.service", unit)
     for name, text in render_man_pages().items():
         put(tree / f"usr/share/man/man1/{name}.gz", gzip.compress(text.encode(), mtime=0))
+    put(tree / f"usr/share/man/{API_PAGE}.gz", gzip.compress(render_api_page().encode(), mtime=0))
     changelog = gzip.compress((CHECKOUT / "CHANGELOG.md").read_bytes(), mtime=0)
     put(tree / "usr/share/doc/certmesh/CHANGELOG.md.gz", changelog)
     manual.copy(tree / "usr/share/doc/certmesh/docs")
