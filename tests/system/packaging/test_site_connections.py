@@ -90,9 +90,7 @@ def test_inspection_is_for_the_node_only_and_changes_nothing(host, proxy):
 def test_package_installs_and_removes_the_units(host):
     start(host, "nginx")
     add(host, "notes", "--allow anna")
-    host.site.host.check_output(
-        "sh", "-c", "cat >/srv/certmesh.deb", given=build_package().read_bytes()
-    )
+    host.site.host.check_output("sh", "-c", "cat >/srv/certmesh.deb", given=build_package())
     host.run("mkdir -p /srv/logs")
     before = host.run(LIST_FILES).stdout
 
