@@ -31,7 +31,6 @@ RATES = {
     "acme_per_s": "ACME certificates",
     "step_ca_acme_per_s": "The same with step-ca, which validates a challenge for each",
     "checks_per_s": "Revocation checks through one gateway",
-    "list_check_ratio": "Time for a check with 100 people on each of 20 sites, relative to 0.6.0",
     "four_workers_ratio": "Renewals of slow members by four workers, relative to one worker",
 }
 DISK = {
@@ -52,18 +51,20 @@ FLEET = {
     "fleet_handover_cpu": "The same while every member fetches a new trust bundle",
     "fleet_failed_heartbeats": "Failed heartbeats",
 }
-RATIOS = {
-    "container_memory_ratio": "Anonymous memory of a member, started as the container image does",
-    "container_cpu_ratio": "Its CPU time when idle",
-    "cert_list_cpu_ratio": "CPU time of `certmesh cert list`",
-    "start_cpu_ratio": "CPU time of a member's start",
-    "rekey_cpu_ratio": "The primary's CPU time for a renewal with a new key",
-    "renewal_ratio": "Renewal rate",
-    "member_memory_ratio": "Memory of a member",
-    "primary_memory_ratio": "Memory of a primary",
-    "member_cpu_ratio": "CPU time of an idle member",
-    "primary_cpu_ratio": "CPU time of an idle primary",
-}
+REGRESSION_CHECKS = (
+    "list_check_ratio",
+    "container_memory_ratio",
+    "container_cpu_ratio",
+    "cert_list_cpu_ratio",
+    "start_cpu_ratio",
+    "rekey_cpu_ratio",
+    "renewal_ratio",
+    "member_memory_ratio",
+    "primary_memory_ratio",
+    "member_cpu_ratio",
+    "primary_cpu_ratio",
+)
+"""The results that compare the checkout with an earlier commit. The manual leaves them out."""
 HEADLINES = {
     "primary_memory": "Memory of an idle primary",
     "renewal": "Renewal, from new key to installed certificate",
@@ -76,7 +77,6 @@ TABLES = {
     "disk-figures": DISK,
     "copy-figures": COPIES,
     "fleet-figures": FLEET,
-    "ratio-figures": RATIOS,
 }
 ROLE_FIGURES = ("memory", "cpu", "written")
 
@@ -128,11 +128,10 @@ def _iter_rows(labels: dict[str, str]) -> Iterator[tuple[str, str, str]]:
     results = _load()
     for name, label in labels.items():
         benchmark, result = results[name]
-        miss = f" (missed: {result.target})" if result.misses_target else ""
         method = f"[{benchmark}](../contributing/benchmarks.md#{benchmark})"
         if result.samples > 1:
             method += f", median of {result.samples}"
-        yield label, _format_value(result) + miss, method
+        yield label, _format_value(result), method
 
 
 def _format_value(result: report.BenchmarkResult) -> str:

@@ -32,7 +32,8 @@ def test_every_figure_is_from_this_release_and_has_one_place() -> None:
     runs = report.read().values()
     roles = [f"{role}_{name}" for role in figures.ROLES for name in figures.ROLE_FIGURES]
     shown = [*roles, *(name for table in figures.TABLES.values() for name in table)]
-    assert sorted(shown) == sorted(result.name for run in runs for result in run.results)
+    measured = [result.name for run in runs for result in run.results]
+    assert sorted([*shown, *figures.REGRESSION_CHECKS]) == sorted(measured)
     assert {run.release.rpartition(".")[0] for run in runs} == {
         report.get_release().rpartition(".")[0]
     }
