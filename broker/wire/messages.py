@@ -23,7 +23,7 @@ from broker.wire.cluster import (
 from broker.wire.hosts import approval, enrollment, renewal, roster
 from broker.wire.ids import Count, RequestId
 from broker.wire.monitoring import checklist, metrics, notifications, reporters, sharing
-from broker.wire.people import access, dashboard, end_access, login, sites, ssh, tokens
+from broker.wire.people import access, dashboard, end_access, login, lost_lists, sites, ssh, tokens
 from broker.wire.processes import liveness, remote_workers, watchdog, work
 from broker.wire.revocation import checks as revocation_checks
 from broker.wire.revocation import enforcement, ocsp, site_lists
@@ -37,7 +37,7 @@ _MODULES = (
     *(forwarding, reclaim, replication, twins),
     *(approval, enrollment, renewal, roster),
     *(checklist, metrics, notifications, reporters, sharing),
-    *(access, dashboard, end_access, login, sites, ssh, tokens),
+    *(access, dashboard, end_access, login, lost_lists, sites, ssh, tokens),
     *(liveness, remote_workers, watchdog, work),
     *(enforcement, ocsp, revocation_checks, revocation_reports, site_lists),
 )

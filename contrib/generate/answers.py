@@ -38,7 +38,7 @@ from broker.wire.hosts import approval, enrollment, roster
 from broker.wire.monitoring import notifications as notice
 from broker.wire.monitoring import reporters
 from broker.wire.monitoring.problems import Problem
-from broker.wire.people import login, sites, ssh
+from broker.wire.people import login, lost_lists, sites, ssh
 from broker.wire.people import tokens as token
 from broker.wire.people.access import OwnerChange, OwnersView
 from broker.wire.people.sites import Site as ListedSite
@@ -389,6 +389,7 @@ ANSWERS: dict[str, Shape] = {
     "person-show": (OwnersView, {"sites": list[sites.Site], "visitor": sites.Visitor}),
     "person-allow": (sites.SitesChanged, SITE_STATES | DRY),
     "person-disallow": (sites.SitesChanged, SITE_STATES | DRY),
+    "person-restore": (lost_lists.ListsRestored, SITE_STATES | DRY),
     "person-assign": (OwnerChange, {}),
     "person-revoke": ENDED_ACCESS,
     "token-create": (token.TokenCreated, CHANGED),

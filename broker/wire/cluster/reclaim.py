@@ -15,7 +15,8 @@ class ReclaimView(Reply, frozen=True, tag="reclaim-view"):
 
     `successor` is the address of the machine that replaced this one, and `last_change_at` the time
     of its last known change. The certificates of this host's `services` are revoked, and `steps`
-    replace them. `silent` are the hosts that did not answer, which a dry run does not ask.
+    replace them. `silent` are the hosts that did not answer, which a dry run does not ask. `lists`
+    are the services whose lists end, until the last step puts them back.
     """
 
     host: Host
@@ -25,6 +26,7 @@ class ReclaimView(Reply, frozen=True, tag="reclaim-view"):
     services: tuple[Text, ...] = ()
     steps: tuple[ReplacementStep, ...] = ()
     silent: tuple[Host, ...] = ()
+    lists: tuple[Text, ...] = ()
 
 
 @endpoint(

@@ -71,6 +71,7 @@ from broker.wire.monitoring.reporters import SetReporters
 from broker.wire.people.access import SetOwner
 from broker.wire.people.dashboard import GrantDashboardAccess, WithdrawDashboardAccess
 from broker.wire.people.end_access import EndAccess
+from broker.wire.people.lost_lists import RestoreLists
 from broker.wire.people.sites import ChangeSites, StartSiteList
 from broker.wire.people.ssh import RevokeSSHCA, RevokeSSHUser, SignSSHUserKey
 from broker.wire.people.tokens import CreateToken, RevokeToken
@@ -267,6 +268,18 @@ def _prepare_site_change(_stage: PreparedMesh, ask: Ask) -> Request:
     return ChangeSites("host:oak", allow=("photos",), operator=OPERATOR)
 
 
+def _prepare_list_restore(stage: PreparedMesh, ask: Ask) -> Request:
+    service = AuthorizeServiceCertificate("photos", ("photos.local",), None, "yew", OPERATOR)
+    ask(Service.CONSOLE, service)
+    ask(Service.GATEWAY, StartSiteList(("host:oak",), label="photos", peer=stage.peer("yew")))
+    digest = hashlib.sha256(b"again").hexdigest()
+    ask(Service.CONSOLE, CreateInvite(digest, "yew", (), 3600, OPERATOR, rejoin=True))
+    join = make_join_request("yew", make_csr("yew"), invite_secret="again", ticket_hash="00" * 32)
+    ask(Service.GATEWAY, join)
+    ask(Service.CONSOLE, service)
+    return RestoreLists(force=True, operator=OPERATOR)
+
+
 def _prepare_service_renewal_request(_stage: PreparedMesh, ask: Ask) -> Request:
     services = (DeploymentReport("web", "unknown"),)
     ask(Service.RENEWAL, ReportOwnCertificate(False, "", 0, 0, "unknown", "", deployments=services))
@@ -331,6 +344,7 @@ CASES: dict[type[Request], RetryCase] = {
         lambda _: ChangeMemberDomains("oak", ("local",), (), OPERATOR)
     ),
     ChangeSites: RetryCase(Service.CONSOLE, _prepare_site_change),
+    RestoreLists: RetryCase(Service.CONSOLE, _prepare_list_restore),
     ChangeMemberSANs: _make_console_retry_case(
         lambda _: ChangeMemberSANs("oak", ("wiki.home.internal",), (), OPERATOR)
     ),

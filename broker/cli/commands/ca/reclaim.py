@@ -23,8 +23,9 @@ def reclaim(ctx: CLIContext, *, kit_file: str | None, force: bool, dry_run: bool
     """Take the CA's role back after a mistaken restore.
 
     Run this on the machine that the restore replaced, once the restored one is switched off. It
-    needs the recovery kit, and takes up to half a minute. This host keeps all its records. Of the
-    other machine's changes, only the revocations survive.
+    needs the recovery kit, and takes up to half a minute. This host keeps its records, but its
+    services need new certificates, and their lists must be put back. Of the other machine's
+    changes, only the revocations survive.
     """
     request = ReclaimCA(root_key.read_kit(ctx, kit_file), force=force)
     api = ctx.create_api_client(RECLAIM_TIMEOUT_MS)
@@ -54,6 +55,12 @@ def _describe_losses(ctx: CLIContext, view: ReclaimView) -> None:
             "these services keep running, but need new certificates, because a restore revokes "
             f"those of the host that it replaces: {', '.join(view.services)}",
         )
+    if view.lists:
+        ctx.screen.warn(
+            ProblemCode.SITE_LIST_LOST,
+            t"these sites lose their lists, and admit nobody until "
+            t"{ctx.format_command('person restore')} puts those back: {', '.join(view.lists)}",
+        )
 
 
 def _reclaim(ctx: CLIContext, api: APIClient, request: ReclaimCA) -> ReclaimView:
@@ -71,6 +78,6 @@ def _reclaim(ctx: CLIContext, api: APIClient, request: ReclaimCA) -> ReclaimView
 def _print_result(ctx: CLIContext, view: ReclaimView) -> None:
     ctx.screen.line(f"{view.host} is the CA again; the other hosts follow within two minutes")
     if view.steps:
-        ctx.screen.line("to give its services new certificates:")
+        ctx.screen.line("to bring its services back:")
     for step in view.steps:
         ctx.screen.line(t"  {format_step(step)}")

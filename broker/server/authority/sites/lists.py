@@ -1,7 +1,8 @@
 """Grant and withdraw the entries on the sites' lists, and seal them for the trust bundle.
 
 An entry is a grant with a random ID, which can only be withdrawn. A withdrawal is a revocation, so
-it survives a failover, a merge and a restore. A list ends with its service.
+it survives a failover, a merge and a restore. A list ends with its service. A removal also
+withdraws the entries of ended lists, because an operator can put those back.
 
 The IDs of a first list are derived instead. A host that repeats it after the CA has lost it
 therefore gets the same grants again, and their withdrawals still apply.
@@ -16,11 +17,13 @@ from typing import NamedTuple
 from broker.common import sealed_lists
 from broker.common.errors import ConflictError
 from broker.common.sentences import Command
+from broker.common.units import Millis
 from broker.server.authority.revocation.record import record_revocation
 from broker.server.authority.sites import device_trust
 from broker.server.authority.sites.visitors import Directory, Identity
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.node.state import NodeState
+from broker.server.engine.peers import standby_levels
 from broker.server.ledger.features.site_lists import SiteGrantRow
 from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.rows import GuestRow, MemberRow
@@ -80,6 +83,15 @@ def _list_services_of(ledger: Ledger, person: str) -> list[Service]:
     return [service for one in service_ids if (service := find_service(ledger, one))]
 
 
+def require_grantable(
+    node: NodeState, now_ms: Millis, added: Sequence[Identity], new_lists: int
+) -> None:
+    standby_levels.require_support(node, "a site's list", facts.SiteGranted)
+    node.require_no_other_primary_possible(now_ms)
+    require_room(node.ledger, added)
+    require_room_for_lists(node.ledger, new_lists)
+
+
 def require_room_for_lists(ledger: Ledger, added: int) -> None:
     active = [one for one in ledger.list_services_with_list() if find_service(ledger, one)]
     if added and len(active) + added > wire.SITES_MAX:
@@ -119,13 +131,13 @@ def _list_marked_ids(
 
 
 def grant(node: NodeState, batch: Batch, service: Service, who: Identity, actor: str) -> None:
-    _append(node.ledger, batch, service, {node.core.random_bytes(ID_BYTES).hex(): who}, actor)
+    append(node.ledger, batch, service, {node.core.random_bytes(ID_BYTES).hex(): who}, actor)
 
 
 def start(ledger: Ledger, batch: Batch, service: Service, admitted: Sequence[Identity]) -> None:
     """Journal the first list of a service, as its host asks."""
     grant_ids = _derive_first_ids(ledger, service.host, service.guest.service)
-    _append(ledger, batch, service, dict(zip(grant_ids, admitted, strict=False)), service.host.host)
+    append(ledger, batch, service, dict(zip(grant_ids, admitted, strict=False)), service.host.host)
 
 
 def has_lost_list(ledger: Ledger, host: MemberRow, service: str) -> bool:
@@ -144,7 +156,7 @@ def _derive_first_ids(ledger: Ledger, host: MemberRow, service: str) -> list[str
     return [one.digest()[:ID_BYTES].hex() for one in digests]
 
 
-def _append(
+def append(
     ledger: Ledger, batch: Batch, service: Service, entries: dict[str, Identity], actor: str
 ) -> None:
     """Journal these entries under their grant IDs, and the service's list if it has none."""
@@ -164,7 +176,9 @@ def withdraw(ledger: Ledger, batch: Batch, service: Service, who: Identity, acto
     grants = ledger.list_site_grants_of(who.person, who.holder_id)
     grant_ids = [one.grant_id for one in grants if one.service_id == service_id]
     subject = make_site_subject(service_id, who.holder_id or who.name)
-    for grant_id in grant_ids or [""]:
+    ended = ledger.list_ended_grants_of(who.person, who.holder_id)
+    grant_ids += [grant_id for grant_id, site in ended if site == service.name]
+    for grant_id in dict.fromkeys(grant_ids or [""]):
         fact = facts.GrantWithdrawn(grant_id, describe(who.name, service.name), subject)
         record_revocation(ledger, batch, fact, actor)
 
@@ -174,6 +188,9 @@ def withdraw_all(ledger: Ledger, batch: Batch, people: Iterable[str], actor: str
     for person in sorted(people):
         for service in _list_services_of(ledger, person):
             withdraw(ledger, batch, service, Identity(person), actor)
+        for grant_id, site in dict(ledger.list_ended_grants_of(person)).items():
+            fact = facts.GrantWithdrawn(grant_id, describe(person, site))
+            record_revocation(ledger, batch, fact, actor)
 
 
 def describe(name: str, site: str) -> str:

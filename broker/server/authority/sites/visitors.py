@@ -40,6 +40,7 @@ class Directory:
     def __init__(self, ledger: Ledger) -> None:
         self._ledger = ledger
         self._known: dict[str, Identity] = {}
+        self._owners: set[str] | None = None
 
     @cached_property
     def _devices(self) -> dict[str, list[OwnedDevice]]:
@@ -115,14 +116,23 @@ class Directory:
             )
         return found
 
+    def has_credentials(self, person: str, now: int) -> bool:
+        return person in self._list_owners(now)
+
+    def _list_owners(self, now: int) -> set[str]:
+        """Return everyone who has a sign-in, or owns something that is active."""
+        if self._owners is None:
+            self._owners = set(self._ledger.list_person_labels("", SIGN_INS_MAX))
+            for kind in OWNABLE_KINDS:
+                for credential in owners.list_active(self._ledger, kind, now):
+                    self._owners.update(credential.people)
+        return self._owners
+
     def _iter_known(self, now: int) -> Iterator[Identity]:
         """Omit owners who are named like a machine, so that none can take the place of one."""
         ledger = self._ledger
         people = {one.person for one in ledger.list_site_grants() if one.person}
-        people.update(ledger.list_person_labels("", SIGN_INS_MAX))
-        for kind in OWNABLE_KINDS:
-            for credential in owners.list_active(ledger, kind, now):
-                people.update(credential.people)
+        people |= self._list_owners(now)
         yield from (
             Identity(one) for one in sorted(people) if not one.startswith(_MACHINE_PREFIXES)
         )

@@ -19,6 +19,7 @@ from broker.common.runtime.logs import log
 from broker.common.sentences import Command
 from broker.common.units import Millis
 from broker.server.authority.signing.bundle import LOCAL_BUNDLE, find_primary_endpoint
+from broker.server.authority.sites import lost_lists
 from broker.server.cluster.failover import (
     address_search,
     fencing,
@@ -275,6 +276,7 @@ def resume_as_primary(failover: FailoverState, batch: Batch, actor: str, now_ms:
     is_caretaker = rolled_back and election.persisted_state.alone
     services = restore.mark.services
     _mark_restore_complete(failover, batch, restore, term)
+    listed = lost_lists.list_at_stake(failover.ledger, restore.mark.was)
     cause = ROLLBACK_CAUSE if rolled_back else RESTORE_CAUSE
     promotion = PromoteEffect(term, cause, gap + released_wording.ASSESSED, is_caretaker)
     namesake: tuple[str, ...] = ()
@@ -303,7 +305,7 @@ def resume_as_primary(failover: FailoverState, batch: Batch, actor: str, now_ms:
         gaps.mark_restore_unchecked(batch, term)  # a bundle's head may be old; heartbeats will tell
     if rolled_back:
         return
-    restored_services.open_reviews(failover, batch, restore.mark.was, services)
+    restored_services.open_reviews(failover, batch, restore.mark.was, services, listed)
     if restore.is_reclaim:
         restored_identity.reenroll_self_with_new_member_id(failover, batch, restore, actor)
         return

@@ -9,12 +9,14 @@ from collections.abc import Sequence
 from broker.common.sentences import Command, Sentence, Wording
 from broker.common.text import TEXT_LENGTH_MAX, abbreviate_list
 from broker.common.units import Millis
+from broker.server.authority.sites import lost_lists
 from broker.server.cluster.failover.restored_identity import ACTOR
 from broker.server.cluster.failover.state import FailoverState
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.node.logic.revocations import MEMBER_KIND, make_key
 from broker.server.ledger.features.reviews import ReviewRow
 from broker.server.ledger.ledger import Ledger
+from broker.server.ledger.rows import GuestRow
 from broker.wire import released_wording
 from broker.wire.hosts.replacement import ReplacementStep, ServiceSteps, format_step
 from broker.wire.journal.facts import MergeConflict, MergeConflictReviewed
@@ -31,9 +33,16 @@ REVIEWS_SCANNED_MAX = 500
 
 
 def open_reviews(
-    failover: FailoverState, batch: Batch, old_id: str, services: Sequence[ServiceSteps]
+    failover: FailoverState,
+    batch: Batch,
+    old_id: str,
+    services: Sequence[ServiceSteps],
+    listed: Sequence[GuestRow],
 ) -> None:
-    """Call this after applying the members' revocations, and before revoking `old_id`."""
+    """Call this after applying the members' revocations, and before revoking `old_id`.
+
+    `listed` are the services that had a list before those were applied.
+    """
     assert failover.restored is not None
     is_host_active = (
         make_key(MEMBER_KIND, old_id) not in failover.restored.poll.evidence.revocations
@@ -47,17 +56,24 @@ def open_reviews(
         deploy = _format_to_fit(steps.deploy)
         review = MergeConflict(review_id[:32], RESTORED_SERVICE_RULE, subject, grant, deploy)
         batch.append(review, ACTOR)
+    lost = (
+        guest
+        for guest in listed
+        if not is_host_active or failover.ledger.find_service(old_id, guest.service)
+    )
+    lost_lists.open_reviews(batch, failover.node.host, lost, ACTOR)
 
 
 def close_finished_reviews(failover: FailoverState, batch: Batch, now_ms: Millis) -> None:
-    """On the restored primary, close the review of each service that is deployed again."""
+    """On the primary, close the review of each service and each list that is back."""
     node = failover.node
     ledger = failover.ledger
-    if failover.restored is None or node.election is None or not node.is_active_primary:
+    if node.election is None or not node.is_active_primary:
         return
     if node.handover or node.election.write_blocker(node.get_election_inputs(), now_ms):
         return
-    for row in ledger.reviews(REVIEWS_SCANNED_MAX):
+    lost_lists.close_settled_reviews(ledger, batch, ACTOR)
+    for row in ledger.reviews(REVIEWS_SCANNED_MAX) if failover.restored else ():
         service, _, host = row.subject.rpartition("@")
         member = ledger.member_by_host(host) if row.rule == RESTORED_SERVICE_RULE else None
         if member is None or ledger.find_service(member.member_id, service) is None:

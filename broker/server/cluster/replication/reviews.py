@@ -5,6 +5,7 @@ from collections.abc import Iterable, Iterator
 from broker.common.errors import NotFoundError
 from broker.common.sentences import Command, Sentence, Wording
 from broker.common.units import UnixSeconds
+from broker.server.authority.sites import lost_lists
 from broker.server.cluster.failover import recovery_reviews, restored_services
 from broker.server.cluster.replication import service_reviews, theft_reviews
 from broker.server.cluster.replication.logic.conflict_messages import (
@@ -27,6 +28,7 @@ from broker.wire.journal.facts import ConflictSide, MergeConflictReviewed
 from broker.wire.journal.records.failover import (
     GAP_RULE,
     GAP_RULES,
+    LOST_LIST_RULE,
     RECOVERED_RULE,
     RESTORED_SERVICE_RULE,
     ROLLBACK_RULE,
@@ -74,6 +76,8 @@ def describe_merge_conflict_review(
         summary, actions = theft_reviews.describe(theft)
     elif row.rule == RESTORED_SERVICE_RULE:
         summary, actions = restored_services.describe(row)
+    elif row.rule == LOST_LIST_RULE:
+        summary, actions = lost_lists.describe(row)
     elif text := service_reviews.describe(ledger, row, kept, lost):
         summary, actions = text
     else:
@@ -99,6 +103,8 @@ def iter_review_warnings(ledger: Ledger) -> Iterator[Problem]:
     rules = [row.rule for row in rows]
     if services := [row.subject for row in rows if row.rule == RESTORED_SERVICE_RULE]:
         yield restored_services.build_warning(services)
+    if LOST_LIST_RULE in rules:
+        yield from lost_lists.iter_problems(ledger)
     if ROLLBACK_RULE in rules:
         yield build_problem(
             ProblemCode.REVIEW_ROLLBACK,
@@ -127,7 +133,9 @@ def iter_review_warnings(ledger: Ledger) -> Iterator[Problem]:
             "the restored CA cannot tell whether it has lost changes until another host reconnects",
             build_action("certmesh status", advice="check again in two minutes"),
         )
-    others = len(services) + sum(rule in GAP_RULES | THEFT_RULES for rule in rules)
+    others = len(services) + sum(
+        rule in {LOST_LIST_RULE, *GAP_RULES, *THEFT_RULES} for rule in rules
+    )
     if conflicts := conflicts - others:
         count = "1 merge conflict needs" if conflicts == 1 else f"{conflicts} merge conflicts need"
         yield build_problem(

@@ -79,7 +79,7 @@ def change_sites(
     if added:
         listed = ledger.list_services_with_list()
         new_lists = sum(one.guest.guest_id not in listed for one in added)
-        _require_grantable(roster, caller, [who] * len(added), new_lists)
+        lists.require_grantable(roster.node, caller.now_ms, [who] * len(added), new_lists)
     inherited = _check_namesakes(ledger, request, who, added)
     if not request.dry_run:
         # An older standby has kept every primary from granting, and could not store a withdrawal.
@@ -121,7 +121,7 @@ def start_site_list(
     is_new = not lists.has_lost_list(ledger, member, get_service_name(request.label))
     admitted = sorted({directory.find(name, caller.now) for name in request.names if is_new})
     if admitted or not request.dry_run:
-        _require_grantable(roster, caller, admitted, new_lists=1)
+        lists.require_grantable(roster.node, caller.now_ms, admitted, new_lists=1)
     if not request.dry_run:
         if service is None:
             raise errors.NotFoundError(
@@ -141,15 +141,6 @@ def _empty(ledger: Ledger, batch: Batch, service: Service, *, dry_run: bool) -> 
     for who in () if dry_run else admitted:
         lists.withdraw(ledger, batch, service, who, service.host.host)
     return tuple(who.name for who in admitted)
-
-
-def _require_grantable(
-    roster: RosterState, caller: Caller, added: Sequence[Identity], new_lists: int
-) -> None:
-    standby_levels.require_support(roster.node, "a site's list", facts.SiteGranted)
-    roster.node.require_no_other_primary_possible(caller.now_ms)
-    lists.require_room(roster.ledger, added)
-    lists.require_room_for_lists(roster.ledger, new_lists)
 
 
 def _find_sites(roster: RosterState, caller: Caller) -> list[Service]:

@@ -16,6 +16,7 @@ from broker.common.sentences import Command
 from broker.common.text import replace_unprintable
 from broker.common.units import UnixSeconds
 from broker.server.authority.revocation.record import record_revocation
+from broker.server.authority.sites import lost_lists
 from broker.server.engine.core.batch import Batch
 from broker.server.holders.enrollment.state import EnrollmentState
 from broker.server.ledger.rows import ApprovalRow, InviteRow, MemberRow
@@ -143,6 +144,8 @@ def replace_member(
     if conflict is None or conflict.active is None:
         return
     replaced = conflict.active
+    listed = lost_lists.list_at_stake(enrollment.ledger, replaced.member_id)
+    lost_lists.open_reviews(batch, replaced.host, listed, replaced.host)
     reason = "the host joined again with another key"
     fact = MemberRevoked(replaced.member_id, replaced.host, reason, "rejoined")
     record_revocation(enrollment.ledger, batch, fact, replaced.host)

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from broker.common.errors import BusyError
 from broker.server.authority.signing import unlock
+from broker.server.authority.sites import lost_lists
 from broker.server.cluster.failover import reclaim
 from broker.server.cluster.failover.state import PendingReclaim
 from broker.server.engine.core.batch import Batch
@@ -46,13 +47,19 @@ def reclaim_ca(
     assert own is not None
     services = _list_services(node, own)
     successor = next(one.endpoint for one in body.key_holders if one.endpoint.host == node.host)
+    listed = tuple(one.service for one in lost_lists.list_at_stake(node.ledger, own.member_id))
+    steps = [step for one in services for step in (one.grant, one.deploy)]
+    if listed:
+        note = "shows whom the lists admitted, and asks before it puts them back"
+        steps.append(ReplacementStep("key-holder", lost_lists.COMMAND, note))
     view = ReclaimView(
         host=node.host,
         term=body.head.term,
         successor=next(iter(successor.addresses), ""),
         last_change_at=body.head.issued_at,
-        services=tuple(steps.service for steps in services),
-        steps=tuple(step for steps in services for step in (steps.grant, steps.deploy)),
+        services=tuple(one.service for one in services),
+        steps=tuple(steps),
+        lists=listed,
     )
     if request.dry_run:
         return view

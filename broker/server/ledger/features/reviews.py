@@ -1,8 +1,8 @@
 """The table of reviews: whatever waits for an operator to run `certmesh review close`.
 
-A review is about a merge conflict, a service that a restore revoked, a gap or a theft. The last two
-have their data in tables of their own. For compatibility, the record that opens any review is
-`MergeConflict`, and the one that closes it is `MergeConflictReviewed`.
+A review is about a merge conflict, a service that a restore revoked, a lost list, a gap or a theft.
+The last two have their data in tables of their own. For compatibility, the record that opens any
+review is `MergeConflict`, and the one that closes it is `MergeConflictReviewed`.
 """
 
 import msgspec

@@ -16,6 +16,12 @@ _GRANTS = f"SELECT g.grant_id, g.service_id, g.person, g.holder_id, g.sequence {
 _REVOKED_SERVICES = "SELECT label FROM guests WHERE owner = ? AND revoked_at IS NOT NULL"
 _OF_SERVICE = f"""SELECT g.grant_id, g.service_id, g.person, g.holder_id, g.sequence
     FROM site_grants g WHERE g.service_id = ? AND {NOT_WITHDRAWN}"""  # noqa: S608 (constants)
+_ENDED = """FROM site_grants g JOIN guests s ON s.guest_id = g.service_id
+    JOIN members m ON m.member_id = s.owner WHERE m.state <> 'active'"""
+_ENDED_SERVICES = f"SELECT g.service_id {_ENDED} GROUP BY 1 ORDER BY max(g.sequence) DESC"
+_ENDED_OF = f"""SELECT g.grant_id, s.label, m.host {_ENDED} AND {NOT_WITHDRAWN}
+    AND g.person = ? AND g.holder_id = ? ORDER BY g.sequence"""
+_LAST_GRANT = "SELECT max(sequence) FROM site_grants WHERE service_id = ?"
 _IS_LISTED = f"SELECT 1 {_IN_FORCE} AND g.person = ? AND g.holder_id = ? LIMIT 1"
 _WAS_LISTED = "SELECT 1 FROM site_grants WHERE person = ? LIMIT 1"
 _DEVICES = """SELECT o.person, d.label, d.guest_id FROM owners o
@@ -84,6 +90,18 @@ class SiteListQueries(Store):
     def list_last_site_grants(self, service_id: str) -> list[SiteGrantRow]:
         """Return the entries that were not withdrawn, even if the service has ended."""
         return [SiteGrantRow(*row) for row in self._fetch_all(_OF_SERVICE, (service_id,))]
+
+    def get_last_grant_sequence(self, service_id: str) -> int:
+        return self._fetch_int(_LAST_GRANT, (service_id,))
+
+    def list_ended_services_with_grants(self) -> list[str]:
+        """Return those of revoked hosts, starting with the one that has the newest entry."""
+        return [row[0] for row in self._fetch_all(_ENDED_SERVICES)]
+
+    def list_ended_grants_of(self, person: str, holder_id: str = "") -> list[tuple[str, str]]:
+        """Return the ID and site of each entry on a revoked host's list that was not withdrawn."""
+        rows = self._fetch_all(_ENDED_OF, (person, holder_id))
+        return [(grant_id, f"{get_service_name(label)}@{host}") for grant_id, label, host in rows]
 
     def is_person_listed(self, person: str) -> bool:
         return bool(person) and self._fetch_one(_IS_LISTED, (person, "")) is not None

@@ -23,6 +23,7 @@ from broker.server.monitoring.notifications.state import NotificationState
 from broker.wire.journal.facts import ACMEAccountBoundToGuest, InviteUsed, NameTaken
 from broker.wire.journal.records.failover import (
     GAP_RULE,
+    LOST_LIST_RULE,
     RECOVERY_RULES,
     RESTORED_SERVICE_RULE,
     THEFT_RULES,
@@ -115,7 +116,7 @@ def record_merge_conflict_alerts(
     if not rows:
         return
     for row in rows:
-        if row.rule in {GAP_RULE, RESTORED_SERVICE_RULE, *THEFT_RULES}:
+        if row.rule in {GAP_RULE, LOST_LIST_RULE, RESTORED_SERVICE_RULE, *THEFT_RULES}:
             continue  # one status problem covers all of these
         event: NoticeEvent = (
             "revocation.recovered" if row.rule in RECOVERY_RULES else "merge.review"

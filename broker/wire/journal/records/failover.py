@@ -125,6 +125,11 @@ RESTORED_SERVICE_RULE = "restored-service"
 
 `subject` is `SERVICE@HOST`. `kept` and `lost` are the commands that grant and deploy it again.
 """
+LOST_LIST_RULE = "lost-list"
+"""The `MergeConflict.rule` for a list that ended because its host got a new identity.
+
+`subject` is `SERVICE@HOST`. See `authority.sites.lost_lists`.
+"""
 THEFT_RULE = "theft"
 THEFT_STEP_RULE = "theft-step"
 THEFT_RULES = frozenset({THEFT_RULE, THEFT_STEP_RULE})
