@@ -15,6 +15,7 @@ from broker.wire.ids import Service
 from broker.wire.journal.records.login import PersonRegistered
 from broker.wire.people import sites
 from broker.wire.people.end_access import EndAccess, EndAccessAnswer
+from broker.wire.people.lost_lists import ListsRestored, RestoreLists
 from broker.wire.revocation.checks import CheckState, GetCheckState
 from broker.wire.revocation.site_lists import (
     LABEL_LENGTH_MAX,
@@ -64,6 +65,10 @@ def allow(node, person, *names, **options):
 def disallow(node, person, *names, **options):
     request = sites.ChangeSites(person, disallow=names, operator="ann", **options)
     return node.ask(Service.CONSOLE, request, sites.SitesChanged)
+
+
+def restore_lists(node, *names, **options):
+    return node.ask(Service.CONSOLE, RestoreLists(names, operator="ann", **options), ListsRestored)
 
 
 def end_person(node, person, **options):
