@@ -15,7 +15,9 @@ import pytest
 from tests.support.namespaces import needs_mount_namespace
 from tests.support.ports import reserve_ports
 from tests.support.services.doc_examples import (
+    DOCS,
     adapt_doc_example_for_test,
+    read_doc_code_blocks,
     read_recipe_block,
 )
 from tests.support.services.third_party_programs import (
@@ -89,10 +91,10 @@ def prepare_python_example_command(block: str, workdir: Path) -> list[str]:
 URL = f"https://127.0.0.1:{PORT}/"
 EXAMPLES: dict[str, tuple[str, Command]] = {
     "curl": ("sh", prepare_curl_example_command),
-    "go-client": ("go", prepare_go_example_command),
-    "nodejs-client": ("js", prepare_nodejs_example_command),
-    "python-requests": ("python", prepare_python_example_command),
-    "python-aiohttp": ("python", prepare_python_example_command),
+    "Go": ("go", prepare_go_example_command),
+    "Node.js": ("js", prepare_nodejs_example_command),
+    "Python with requests": ("python", prepare_python_example_command),
+    "Python with aiohttp": ("python", prepare_python_example_command),
 }
 
 
@@ -101,7 +103,7 @@ def test_client_example_connects_only_when_it_trusts_the_mesh_root(
     recipe: str, node: Node, tmp_path: Path
 ) -> None:
     language, command = EXAMPLES[recipe]
-    block = read_recipe_block(recipe, language)
+    block = read_doc_code_blocks(recipe, DOCS / "recipes/clients.md")[language]
     ports = {"8443": str(PORT)} if recipe == "curl" else {}
     text = adapt_doc_example_for_test(
         block, node.home, PORT, {"certs/web/": "certs/web/", **ports}, ports=False
