@@ -18,6 +18,8 @@ _AUTHORED_OWNER = """SELECT j.sequence, j.actor, j.payload FROM owners o
     JOIN journal j ON j.sequence = o.sequence WHERE o.credential_id = ?"""
 _AUTHORED_CERTIFICATES = """SELECT j.sequence, j.actor, j.payload FROM guest_certificates c
     JOIN journal j ON j.sequence = c.sequence WHERE c.guest_id = ? ORDER BY c.sequence"""
+_OWNER_RECORDS = """SELECT sequence FROM owners
+    UNION SELECT sequence FROM journal WHERE event = 'access.owner_set'"""
 _TOKEN_SCOPES = "SELECT scopes FROM tokens WHERE name = ? AND sequence < ?"
 _GRANT_SCOPES = "SELECT scopes FROM dashboard_grants WHERE label = ? AND sequence < ?"
 
@@ -66,6 +68,23 @@ class OwnerQueries(MergeQueries):
         statement = "SELECT sequence FROM owners WHERE credential_id = ?"
         row = self._fetch_one(statement, (credential_id,))
         return self._read_history_record(row[0]) if row else None
+
+    def get_owners_version(self) -> tuple[int, int]:
+        """Return a value that changes whenever a credential's owner does."""
+        row = self._fetch_one("SELECT COUNT(*), COALESCE(MAX(sequence), 0) FROM owners")
+        assert row is not None
+        return row[0], row[1]
+
+    def list_owner_records(self) -> list[HistoryRecord]:
+        """Return the `OwnerSet` records, oldest first. Of merged ones, only those in force."""
+        rows = self._fetch_all(_OWNER_RECORDS)
+        records = (self._read_history_record(sequence) for (sequence,) in rows)
+        return sorted(records, key=lambda record: record.logical_time)
+
+    def list_member_ids_by_host(self, host: str) -> list[str]:
+        """Return the members, also revoked ones, whose last name this is."""
+        rows = self._fetch_all("SELECT member_id FROM members WHERE host = ?", (host,))
+        return [member_id for (member_id,) in rows]
 
     def find_authored_owner(self, credential_id: str) -> AuthoredRecord[OwnerSet] | None:
         row = self._fetch_one(_AUTHORED_OWNER, (credential_id,))
