@@ -1,12 +1,13 @@
 """Find out who had a device's label before.
 
-A list in a proxy's URL admits by label, so it admits whoever has the label next. The mesh does not
-know these lists, so the warning is conditional. A person whose access was ended is not the same as
-a later one with that name.
+A list in a proxy's URL admits by label, so it admits whoever has the label next. The mesh knows
+only the lists in use, so the warning is conditional. A person whose access was ended is not the
+same as a later one with that name.
 """
 
 from broker.server.authority.names import owners
 from broker.server.ledger.ledger import Ledger
+from broker.server.ledger.queries.split_brain_merge import HistoryRecord
 from broker.server.ledger.rows import GuestRow
 from broker.wire.journal.facts import AccessEnded
 from broker.wire.monitoring.problems import Problem, ProblemCode, build_warning
@@ -36,18 +37,35 @@ def warn_if_passed(ledger: Ledger, label: str, person: str) -> tuple[Problem, ..
     return ()
 
 
+def has_left_since(ledger: Ledger, person: str, record: HistoryRecord) -> bool:
+    """Return whether a person's access was ended after this record."""
+    return any(
+        isinstance(ending.fact, AccessEnded)
+        and person in ending.fact.people
+        and ending.logical_time > record.logical_time
+        for ending in ledger.list_access_endings()
+    )
+
+
+def was_ended_without_owner(ledger: Ledger, label: str) -> bool:
+    """Return whether an unowned device with this label was revoked with a person's access."""
+    revoked = (one for one in ledger.list_guests_by_label(label) if not one.is_active)
+    return any(
+        not ledger.get_person(one.guest_id) and _has_owner_left(ledger, one) for one in revoked
+    )
+
+
 def _has_owner_left(ledger: Ledger, device: GuestRow) -> bool:
     """Return whether the owner's access was ended. An unowned device ends by its name."""
     person = ledger.get_person(device.guest_id)
-    assigned = ledger.get_owner_record(device.guest_id)
-    for ending in ledger.list_access_endings():
-        assert isinstance(ending.fact, AccessEnded)
-        if person and assigned:
-            if person in ending.fact.people and ending.logical_time > assigned.logical_time:
-                return True
-        elif ending.logical_time.at == device.revoked_at and _is_named(device, ending.fact):
-            return True
-    return False
+    if person and (assigned := ledger.get_owner_record(device.guest_id)):
+        return has_left_since(ledger, person, assigned)
+    return any(
+        isinstance(ending.fact, AccessEnded)
+        and ending.logical_time.at == device.revoked_at
+        and _is_named(device, ending.fact)
+        for ending in ledger.list_access_endings()
+    )
 
 
 def _is_named(device: GuestRow, ending: AccessEnded) -> bool:

@@ -4,6 +4,7 @@ import msgspec
 
 from broker.common.settings.sections import Settings
 from broker.server.authority.keys.state import AuthorityState
+from broker.server.authority.names.passed_labels import PassedLabels
 from broker.server.cluster.audit.state import AuditState
 from broker.server.cluster.backup.state import BackupState
 from broker.server.cluster.failover.state import FailoverState
@@ -46,6 +47,7 @@ class HealthState(Subsystem):
     sharing: SharingState
     guests: GuestState
     expiries: ExpiryFinder = msgspec.field(default_factory=ExpiryFinder)
+    passed_labels: PassedLabels = msgspec.field(default_factory=PassedLabels)
     found: tuple[HealthProblem, ...] = ()
     found_at: Moment | None = None
     found_as: str = ""
