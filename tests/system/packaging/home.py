@@ -77,6 +77,8 @@ class Home:
 
     def configure_caddy(self, name, site):
         check = f"certmesh trust check --for caddy --site {site} --backend 2283 --yes"
+        if "everyone" in self.sh(name, "certmesh trust check --help"):  # 0.7.0 reads it as a label
+            check += " --allow everyone"
         self.sh(name, f"{check} >>/etc/caddy/Caddyfile; systemctl reload caddy")
 
     def add_site(self, name, service, site):

@@ -113,7 +113,7 @@ class Household(Home):
         self.ask(name, f"cert add {service} --name {site} --for nginx --yes")
         self.sh(name, f"cat >{config}", SITES.format(files=f"/etc/ssl/certmesh/{service}"))
         check = f"certmesh trust check --enable --for nginx --site {site} --backend 8080 --yes"
-        self.sh(name, f"{check} >>{config}; systemctl restart nginx")
+        self.sh(name, f"{check} --allow everyone >>{config}; systemctl restart nginx")
 
     def jump(self, seconds):
         with self._between_visits():

@@ -178,7 +178,7 @@ def set_up_server(site, name):
         site.sh("atlas", f"certmesh cert grant {label}@{name} --name {name}-{label}.home.arpa")
         site.sh(name, f"certmesh cert add {label} --to /etc/ssl/certmesh/{label} --reload nginx")
     check = f"--enable --listen 127.0.0.1:7700 --for nginx --site {name}-app.home.arpa"
-    check += " --backend 2283"
+    check += " --backend 2283 --allow everyone"
     configuration = OPEN_SITE.format(name) + site.sh(name, f"certmesh trust check {check} --yes")
     site.sh(name, f"cat >{SITES}; systemctl reload nginx", configuration)
     for service in ("app", "wiki"):

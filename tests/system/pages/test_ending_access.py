@@ -48,6 +48,7 @@ def lab(tmp_path: Path) -> Iterator[Lab]:
         atlas.certmesh("guest", "grant", "photos", "--to", "birch", "--name", proxies.SITE)
         birch.certmesh("cert", "add", "photos", "--to", str(tmp_path / "photos"))
         options = ("--for", "caddy", "--site", f"{proxies.SITE}:{PORT}", "--backend", "8080")
+        options += ("--allow", "everyone")
         site = birch.certmesh("trust", "check", "--enable", *options)["configuration"]
         site = site.replace(proxies.SITE_DIRECTORY, str(tmp_path / "photos"))
         site += "\n:8080 {\nrespond 200\n}\n"

@@ -72,6 +72,7 @@ def start_proxies(net: SSHLab, host: LabHost, stack: ExitStack) -> None:
     host.certmesh("cert", "add", label, "--to", f"/etc/ssl/certmesh/{label}")
     for proxy, port in PROXY_PORTS.items():
         options = ("--for", proxy, "--site", f"{label}.home.arpa:{port}", "--backend", "8080")
+        options += ("--allow", "everyone")
         site = host.certmesh("trust", "check", "--enable", *options)["configuration"]
         if proxy == "nginx":
             site += "server { listen 8080; return 200; }"
@@ -202,6 +203,7 @@ def test_host_is_a_problem_until_it_refuses_every_holder(net: SSHLab) -> None:
 def test_site_that_does_not_ask_the_check_is_not_counted(net: SSHLab) -> None:
     atlas, birch, directory = net["atlas"], net["birch"], net.keys / "open-site"
     options = ("--for", "nginx", "--site", "on-birch.home.arpa:8444", "--backend", "8080")
+    options += ("--allow", "everyone")
     good = birch.certmesh("trust", "check", "--enable", *options)["configuration"]
     directory.mkdir()
     old = good.replace("auth_request /.certmesh-check;", "")

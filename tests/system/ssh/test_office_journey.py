@@ -36,6 +36,7 @@ def net():
         atlas.certmesh("cert", "grant", "photos", "--to", "birch", "--name", proxies.SITE)
         birch.certmesh("cert", "add", "photos", "--to", str(files))
         options = ("--for", "caddy", "--site", f"{proxies.SITE}:{PORT}", "--backend", "8080")
+        options += ("--allow", "everyone")
         site = birch.certmesh("trust", "check", "--enable", *options)["configuration"]
         site = site.replace(proxies.SITE_DIRECTORY, str(files)) + '\n:8080 {\nrespond "hello"\n}\n'
         site = site.replace(f":{PORT} {{", f":{PORT} {{\nbind 127.0.0.1 {birch.address}", 1)
