@@ -321,3 +321,15 @@ def test_full_table_keeps_its_entries_and_room_for_upgrades():
     assert (clients[0], clients[-1]) == ("10.0.0.1 0", "10.0.0.2 1")
     assert table.list_missed(1) == {"chat"}
     assert not table.list_missed(connections.MISSED_S)
+
+
+def test_labels_in_a_url_are_reported(host):
+    async def run():
+        async with host.running():
+            url = host.url.removesuffix("site:") + f"phone,member:nas,,{'x' * 300}"
+            async with aiohttp.request("GET", url) as response:
+                assert response.status == 403
+            report = await until(lambda: host.reports and host.reports[-1])
+            assert (report.labels, report.asked) == (("member:nas", "phone"), ())
+
+    asyncio.run(run())

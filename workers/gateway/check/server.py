@@ -147,6 +147,8 @@ class RevocationCheck:
         request[ROUTE_KEY] = "/check"
         if site.service:
             self._asked.add(site.service)
+        elif site.permitted:
+            self._asked.add_labels(site.permitted)
         if USER_HEADER_ALIAS in request.headers:
             return self._refuse(site, "invalid")
         values = request.headers.getall(admission.CERTIFICATE_HEADERS[site.proxy], ())
