@@ -14,8 +14,9 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
-from broker.common import errors
+from broker.common import errors, path_checks
 from broker.common.clock import boottime_ms
+from broker.common.proxy import site_records
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
 from broker.common.runtime.paths import Paths
@@ -33,6 +34,7 @@ from workers.renewal.outcomes import (
     RETRY_DELAY_MS,
     clamp_poll_interval_ms,
 )
+from workers.renewal.services.checked_sites import CheckedSites
 from workers.shared.loop import IterationResult, WorkerContext
 from workers.shared.membership import load_membership
 from workers.shared.peers.threaded_calls import WorkerShuttingDownError
@@ -41,7 +43,7 @@ from workers.shared.push_renewal.runner import PushRenewalRunner
 
 if TYPE_CHECKING:
     from workers.renewal.job import LocalRenewalRunner
-    from workers.renewal.services.site_monitor import SiteMonitor
+    from workers.renewal.services.site_watch import SiteWatch
 
 NON_OWNER_DELAY_MS = 20
 EARLY_MS = 1000
@@ -71,7 +73,8 @@ class RenewalLoop:
         self._check_every_ms = settings.renewal.check_every.ms
         self._build = build or _load_local_renewal_runner
         self._owner_lock = CertificateMonitorLock(paths.certificates)
-        self._sites: SiteMonitor | None = None
+        self._sites: SiteWatch | None = None
+        self._checked = CheckedSites(paths, settings)
         self._polled_ms = self._work_due_ms = 0
         self._membership: Membership | None = None
         self._job: LocalRenewalRunner | None = None
@@ -120,19 +123,22 @@ class RenewalLoop:
         if self._job is not None and self._owner_lock.try_acquire_or_keep_lock():
             if ctx.settings.ssh.enabled:
                 attempt(self._job.update_krls_and_renew_ssh_certificate)
+            # These only start threads, and a revoking command may be waiting for them.
+            delays_ms.append(attempt(partial(self._watch_sites, ctx)))
             delays_ms.append(attempt(self._job.check_ports))
             delays_ms.append(attempt(self._job.maintain_services))
-            if ctx.settings.check.sites:
-                delays_ms.append(attempt(partial(self._test_sites, ctx)))
         if failures:
             raise failures[0]
         return min(delay_ms for delay_ms in delays_ms if delay_ms is not None)
 
-    def _test_sites(self, ctx: WorkerContext) -> int | None:
+    def _watch_sites(self, ctx: WorkerContext) -> int | None:
+        self._checked.refresh()
         if self._sites is None:
-            from workers.renewal.services import site_monitor  # noqa: PLC0415 (off by default)
+            if not (self._checked.labels or path_checks.exists(site_records.DIRECTORY)):
+                return None
+            from workers.renewal.services import site_watch  # noqa: PLC0415 (most hosts have no sites)
 
-            self._sites = site_monitor.SiteMonitor(ctx.settings, self._paths)
+            self._sites = site_watch.SiteWatch(self._checked, self._paths)
         return self._sites.run(ctx)
 
     def _renew_hosts(self, ctx: WorkerContext, membership: Membership) -> int:

@@ -301,9 +301,7 @@ def _print_grant_result(
 @revoking.DRY_RUN_OPTION
 @revoking.WAIT_OPTION
 @pass_session
-def withdraw(
-    ctx: CLIContext, *, person: str, serial: str, dry_run: bool, wait: Duration | None
-) -> int:
+def withdraw(ctx: CLIContext, *, person: str, serial: str, dry_run: bool, wait: Duration) -> int:
     """End a person's access to the dashboard.
 
     The certificates stay valid for other services. For a lost device, use `certmesh device revoke`.
@@ -318,11 +316,12 @@ def withdraw(
     if not ctx.json:
         state = "can no longer log in" if access.changed else "already has no access"
         ctx.screen.line(f"{subject} {state}{'' if serial else ' by certificate'}")
-    report = enforcement.Report(ctx, revoking.get_wait_ms(wait)).finish(["key_holders"], person)
+    reporter = enforcement.Report(ctx, wait.ms)
+    report = reporter.finish(["key_holders"], person)
     if ctx.json:
         result = WithdrawResult(access.changed, access.grants)
         ctx.screen.print_json("dashboard-withdraw", to_json_value(result) | report)
-    return revoking.get_exit_status(report, ["key_holders"], wait)
+    return reporter.get_exit_status()
 
 
 def _preview_withdrawal(ctx: CLIContext, person: str, serial: str, subject: str) -> int:

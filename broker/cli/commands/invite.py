@@ -300,9 +300,7 @@ def list_(ctx: CLIContext) -> None:
 @revoking.DRY_RUN_OPTION
 @revoking.WAIT_OPTION
 @pass_session
-def revoke(
-    ctx: CLIContext, *, invite_id: str, members: bool, dry_run: bool, wait: Duration | None
-) -> int:
+def revoke(ctx: CLIContext, *, invite_id: str, members: bool, dry_run: bool, wait: Duration) -> int:
     """Revoke a reusable or unused invite.
 
     ID can be an invite ID, a prefix of one, a host name or a pattern.
@@ -325,12 +323,12 @@ def revoke(
     verifiers: list[enforcement.Verifier] = (
         ["key_holders", "nodes", "proxies"] if members else ["key_holders"]
     )
-    reporter = enforcement.Report(ctx, revoking.get_wait_ms(wait), revoked_hosts=hosts)
+    reporter = enforcement.Report(ctx, wait.ms, revoked_hosts=hosts)
     report = reporter.finish(verifiers)
     if ctx.json:
         payload = {"invite_id": resolved_id, "state": "revoked", "members": hosts}
         ctx.screen.print_json("invite-revoke", payload | {"changed": changed} | report)
-    return revoking.get_exit_status(report, verifiers, wait)
+    return reporter.get_exit_status()
 
 
 def _preview_revocation(ctx: CLIContext, api: APIClient, invite_id: str, *, members: bool) -> int:

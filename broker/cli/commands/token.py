@@ -123,7 +123,7 @@ def list_(ctx: CLIContext) -> None:
 @revoking.DRY_RUN_OPTION
 @revoking.WAIT_OPTION
 @pass_session
-def revoke(ctx: CLIContext, *, name: str, dry_run: bool, wait: Duration | None) -> int:
+def revoke(ctx: CLIContext, *, name: str, dry_run: bool, wait: Duration) -> int:
     """Permanently revoke an API token by name or ID."""
     if dry_run:
         return _preview_revocation(ctx, name)
@@ -134,13 +134,14 @@ def revoke(ctx: CLIContext, *, name: str, dry_run: bool, wait: Duration | None) 
     result = ctx.unless_done(lambda: api.call(RevokeToken(name)))
     if not ctx.json:
         ctx.screen.line(f"token {name} revoked")
-    report = enforcement.Report(ctx, revoking.get_wait_ms(wait)).finish(["key_holders"], name)
+    reporter = enforcement.Report(ctx, wait.ms)
+    report = reporter.finish(["key_holders"], name)
     if ctx.json:
         ctx.screen.print_json(
             "token-revoke",
             {"name": name, "state": "revoked", "changed": result is not None} | report,
         )
-    return revoking.get_exit_status(report, ["key_holders"], wait)
+    return reporter.get_exit_status()
 
 
 def _preview_revocation(ctx: CLIContext, name: str) -> int:

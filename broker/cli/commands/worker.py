@@ -69,7 +69,7 @@ def enroll(ctx: CLIContext, *, host: str, dry_run: bool) -> int:
 @revoking.DRY_RUN_OPTION
 @revoking.WAIT_OPTION
 @pass_session
-def revoke(ctx: CLIContext, *, host: str, dry_run: bool, wait: Duration | None) -> int:
+def revoke(ctx: CLIContext, *, host: str, dry_run: bool, wait: Duration) -> int:
     """Revoke the authorization of the workers on HOST.
 
     HOST remains enrolled. Its workers are rejected at their next request, and their jobs are
@@ -88,15 +88,12 @@ def revoke(ctx: CLIContext, *, host: str, dry_run: bool, wait: Duration | None) 
     if not ctx.json:
         verb = "would be" if dry_run and changed else "is"
         ctx.screen.line(f"the worker key of {view.host} {verb} revoked")
-    report = (
-        {}
-        if dry_run
-        else enforcement.Report(ctx, revoking.get_wait_ms(wait)).finish(["key_holders"])
-    )
+    reporter = enforcement.Report(ctx, wait.ms)
+    report = {} if dry_run else reporter.finish(["key_holders"])
     if ctx.json:
         report |= {"changed": changed, "dry_run": dry_run}
         ctx.screen.print_json("worker-revoke", to_json_value(view) | report)
-    return Exit.OK if dry_run else revoking.get_exit_status(report, ["key_holders"], wait)
+    return reporter.get_exit_status()
 
 
 @worker.command("list")

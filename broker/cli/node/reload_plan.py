@@ -39,13 +39,13 @@ COMMON_SECTIONS = frozenset({"node", "log"})
 NON_BROKER_SECTIONS = frozenset(
     {"check", "check.contact", "hook", "ocsp", "outbound", "pool", "ssh", "sync"}
 )
-"""Hooks are reread on each use, and the pool settings apply to supervisord."""
+"""Hooks and `check.sites` are reread on each use, and the pool settings apply to supervisord."""
 
 SECTIONS = {
     Service.ACME: frozenset({"listen", "acme", "outbound"}),
     Service.ANNOUNCER: frozenset({"discovery"}),
     Service.APPROVAL: frozenset({"approval", "outbound"}),
-    Service.RENEWAL: frozenset({"check", "renewal", "renewal.probe", "ssh"}),
+    Service.RENEWAL: frozenset({"renewal", "renewal.probe", "ssh"}),
     Service.REMOTE_RENEWAL: frozenset({"renewal"}),
     Service.ROSTER_SYNC: frozenset({"sync", "ssh"}),
     Service.HEARTBEAT: frozenset({"heartbeat"}),

@@ -46,16 +46,28 @@ class SettingsChange(msgspec.Struct, frozen=True):
 
 
 def change_settings(
-    ctx: CLIContext, values: Mapping[str, object], *, dry_run: bool = False
+    ctx: CLIContext, values: Mapping[str, object], *, dry_run: bool = False, reload: bool = True
 ) -> SettingsChange:
-    """Set each `section.key` to its value, or remove it if that is None. See `edit_settings`."""
+    """Set each `section.key` to its value, or remove it if that is None. See `edit_settings`.
+
+    A value that depends on the old one must be a function of the file's `Settings`. That is called
+    under the lock, because another command may have changed the file since this one read it.
+    """
     for name in values:
         if (variable := f"CERTMESH_{name.replace('.', '_').upper()}") in os.environ:
             ctx.screen.warn(
                 ProblemCode.SETTINGS_OVERRIDDEN,
                 f"the environment variable {variable} overrides {name}",
             )
-    return edit_settings(ctx, lambda text: set_toml_values(text, values), dry_run=dry_run)
+
+    def edit(text: str) -> str:
+        resolved = {
+            name: value(parse_settings_text(text, ctx.settings_file)) if callable(value) else value
+            for name, value in values.items()
+        }
+        return set_toml_values(text, resolved)
+
+    return edit_settings(ctx, edit, dry_run=dry_run, reload=reload)
 
 
 def set_toml_values(text: str, values: Mapping[str, object]) -> str:

@@ -1,33 +1,44 @@
 """After a revocation, report which of the nodes that run the revocation check have the CRL."""
 
+from collections.abc import Iterable
+
 from broker.cli.context import CLIContext
 from broker.common.sentences import Command
 from broker.wire.monitoring.problems import ProblemCode
 from broker.wire.revocation.enforcement import CheckReach
 
-WAIT_MS = 20_000
-"""A node learns of a revocation with its next heartbeat, and then fetches the CRL."""
+UNSTORED = "cannot store the change, and returns to its earlier state if it restarts"
+UNTESTED = "could not test its sites since the change"
 
 
 def print_reach(ctx: CLIContext, reach: CheckReach) -> None:
     if reach.enforcing and not ctx.json:
         ctx.screen.line(f"the revocation check has the new CRL on: {', '.join(reach.enforcing)}")
-        if ctx.verbose:
-            ctx.screen.print_note("a change to a proxy in the last two minutes may not show yet")
-    if reach.unverified and not ctx.json:
-        hosts_text = ", ".join(reach.unverified)
-        ctx.screen.line(
-            t"not verified that the sites ask it (see {Command('certmesh doctor')}): {hosts_text}"
+    silent = [host for host in reach.away if host not in reach.unstored]
+    _warn(ctx, reach.lacking, ProblemCode.CHECK_OUTDATED, "has not confirmed the new CRL yet")
+    _warn(ctx, silent, ProblemCode.CHECK_OUTDATED, "is offline or not reporting")
+    _warn(ctx, reach.unstored, ProblemCode.CHECK_OUTDATED, UNSTORED)
+    _warn(ctx, reach.bypassed, ProblemCode.CHECK_BYPASSED, "has a site with a way around the check")
+
+
+def warn_of_untested(ctx: CLIContext, reach: CheckReach) -> None:
+    _warn(ctx, reach.unverified, ProblemCode.CHECK_UNVERIFIED, UNTESTED)
+
+
+def warn_of_open_connections(ctx: CLIContext, host: str, sites: str) -> None:
+    ctx.screen.report(
+        ProblemCode.ACCESS_REMAINS,
+        f"certmesh cannot end connections that are already open at {sites}, such as a WebSocket; "
+        "to end them, restart the proxy",
+        host,
+    )
+
+
+def _warn(ctx: CLIContext, hosts: Iterable[str], code: ProblemCode, obstacle: str) -> None:
+    for host in hosts:
+        ctx.screen.report(
+            code,
+            t"{host} {obstacle}, so its proxy may still admit the certificate; "
+            t"{Command('certmesh doctor', on='that host')}",
+            host,
         )
-    for hosts, code, state in (
-        (reach.lacking, ProblemCode.CHECK_OUTDATED, "does not have the new CRL yet"),
-        (reach.away, ProblemCode.CHECK_OUTDATED, "is offline or not reporting"),
-        (reach.bypassed, ProblemCode.CHECK_BYPASSED, "has a site that does not ask the check"),
-    ):
-        for host in hosts:
-            ctx.screen.report(
-                code,
-                t"{host} {state}, so its proxy may still admit the certificate; "
-                t"{Command('certmesh doctor', on='that host')}",
-                host,
-            )

@@ -1,6 +1,6 @@
 """The report that ends every revoking command: where it holds, and what access remains.
 
-The revocation has succeeded by then, so nothing here fails the command or sets its exit status.
+The revocation has succeeded by then, so nothing here raises an error.
 """
 
 from collections.abc import Container, Iterable
@@ -18,6 +18,7 @@ from broker.common.clock import boottime_ms
 from broker.common.display import renamed_commands, revocation_report
 from broker.common.display.formatting import format_count, format_date
 from broker.common.errors import DeadlineError, MeshError, NotFoundError
+from broker.common.runtime.exit_codes import Exit
 from broker.common.sentences import Command, Sentence, Wording
 from broker.common.text import abbreviate_list
 from broker.wire.certificates.inventory import HolderKind
@@ -29,7 +30,6 @@ from broker.wire.revocation import enforcement as wire
 from broker.wire.revocation.checks import ListCheckingNodes
 
 Verifier = Literal["nodes", "key_holders", "proxies", "ssh", "ssh_clients"]
-NODES_WAIT_MS = 4_000
 HOSTS_SHOWN = 20
 _NOUNS = {
     "nodes": "host",
@@ -152,18 +152,19 @@ class Report:
     The operator has chosen to `keep` some names, so they get no warning. Earlier installations are
     named with `--verbose`, or if they are among the command's own `revoked_hosts`. If only some
     verifiers are `affected`, the others are shown only when a host needs attention, or with
-    `--verbose`.
+    `--verbose`. A command that `knows_sites` says itself where connections stay open.
     """
 
     def __init__(
         self,
         ctx: CLIContext,
-        wait_ms: int | None = None,
+        wait_ms: int,
         *,
         has_match: bool = True,
         keep: tuple[str, ...] = (),
         revoked_hosts: Container[str] = (),
         affected: Container[Verifier] | None = None,
+        knows_sites: bool = False,
     ) -> None:
         self._ctx = ctx
         self._wait_ms = wait_ms
@@ -171,14 +172,17 @@ class Report:
         self._keep = keep
         self._revoked_hosts = revoked_hosts
         self._parts: dict[str, Any] = {}
+        self._reaches: dict[Verifier, wire.Reach | None] = {}
         self._without_hosts: set[Verifier] = set()
         self._affected = affected
+        self._knows_sites = knows_sites
         self._started_ms = boottime_ms()
         self.remaining: tuple[wire.Access, ...] | None = None
         self.checks: wire.CheckReach | None = None
 
     def add(self, verifier: Verifier, reach: wire.Reach, total: int = 0) -> None:
         """Add a part that the command has waited for itself."""
+        self._reaches[verifier] = reach
         self._parts[verifier] = reach if self._has_match else replace(reach, enforced_by=0)
         if self._ctx.json:
             return
@@ -234,8 +238,14 @@ class Report:
                     self._ctx.screen.print_note(f"not known: what other access {name} has")
         if self._ctx.screen.has_problem(ProblemCode.CHANGE_UNREPLICATED):
             # Members return the revocations that they have seen, so give them time to fetch it.
-            _poll(self._ctx, "nodes", self._get_wait_ms("proxies"))
+            _poll(self._ctx, "nodes", self._get_wait_ms())
         return {"enforcement": to_json_value(wire.EnforcementReport(**self._parts))}
+
+    def get_exit_status(self) -> Exit:
+        """Judge every part so far. A verifier without a report has confirmed nothing."""
+        reaches = self._reaches.values()
+        is_pending = any(one is None or one.lacking or one.ignoring for one in reaches)
+        return Exit.WAITING if is_pending else Exit.OK
 
     def _warn_of_clones(self, hosts: tuple[str, ...] | None) -> None:
         self._parts["cloned"] = hosts
@@ -254,19 +264,19 @@ class Report:
             )
 
     def _is_shown(self, verifier: Verifier) -> bool:
-        is_affected = self._affected is None or verifier in self._affected
-        return not self._ctx.json and (is_affected or self._ctx.verbose)
+        return not self._ctx.json and (self._is_affected(verifier) or self._ctx.verbose)
 
-    def _get_wait_ms(self, verifier: Verifier) -> int:
+    def _is_affected(self, verifier: Verifier) -> bool:
+        return self._affected is None or verifier in self._affected
+
+    def _get_wait_ms(self) -> int:
         """`--wait` limits the time for all verifiers together."""
-        if self._wait_ms is not None:
-            return max(0, self._started_ms + self._wait_ms - boottime_ms())
-        default = NODES_WAIT_MS if verifier in {"nodes", "key_holders"} else checking_nodes.WAIT_MS
-        return self._ctx.get_timeout_ms_or_default(default)
+        return max(0, self._started_ms + self._wait_ms - boottime_ms())
 
     def _wait_for(self, verifier: Verifier) -> None:
-        report = _poll(self._ctx, verifier, self._get_wait_ms(verifier))
+        report = _poll(self._ctx, verifier, self._get_wait_ms())
         reach = getattr(report.enforcement, verifier)
+        self._reaches[verifier] = reach or self._reaches.get(verifier)
         if verifier == "proxies" and report.checks is not None:
             self._add_proxies(reach, report.checks, report.unreported)
         elif reach is not None:
@@ -289,6 +299,10 @@ class Report:
         self.checks = checks
         self._parts["proxies"] = reach
         checking_nodes.print_reach(ctx, checks)
+        if self._has_match and self._is_affected("proxies"):
+            checking_nodes.warn_of_untested(ctx, checks)
+            for host in () if self._knows_sites else checks.unclosable:
+                checking_nodes.warn_of_open_connections(ctx, host, f"some sites of {host}")
         if self._is_shown("proxies") and (ctx.verbose or not has_check):
             _note_crl(ctx)
         if unreported and not ctx.json:

@@ -1,6 +1,7 @@
 """The verdict after a revocation, and the warnings that the CLI and the dashboard share."""
 
 import shlex
+from collections import defaultdict
 from collections.abc import Iterable, Iterator
 
 from msgspec.structs import replace
@@ -14,9 +15,10 @@ from broker.wire.hosts.renewal import CRL_REISSUE_BITS
 from broker.wire.hosts.roster import RevocationAnswer
 from broker.wire.monitoring.problems import Problem, ProblemCode, build_warning
 from broker.wire.people.end_access import EndAccessAnswer
+from broker.wire.people.sites import Caveat
 from broker.wire.people.ssh import SSHRevocationAnswer
 from broker.wire.revocation import enforcement as wire
-from broker.wire.revocation.checks import CheckingNodesView
+from broker.wire.revocation.checks import CheckingNode, CheckingNodesView
 
 
 def build(
@@ -56,15 +58,29 @@ def build(
 def _judge_proxies(view: CheckingNodesView) -> wire.CheckReach:
     # A reissued CRL only lasts longer, so a proxy does not need it.
     wanted = (view.crl_number or 0) >> CRL_REISSUE_BITS << CRL_REISSUE_BITS
-    behind = [node for node in view.nodes if not wanted or node.crl_number < wanted]
-    current = [node for node in view.nodes if node not in behind]
+    groups: dict[str, list[CheckingNode]] = defaultdict(list)
+    for node in view.nodes:
+        groups[_judge_proxy(node, wanted)].append(node)
     return wire.CheckReach(
-        enforcing=tuple(sorted(node.host for node in current if not node.bypassed)),
-        bypassed=tuple(node.host for node in current if node.bypassed),
-        unverified=tuple(n.host for n in current if not (n.bypassed or n.verified)),
-        lacking=tuple(node.host for node in behind if node.online),
-        away=tuple(node.host for node in behind if not node.online),
+        enforcing=tuple(sorted(node.host for node in groups["enforcing"])),
+        bypassed=tuple(node.host for node in groups["bypassed"]),
+        unverified=tuple(node.host for node in groups["enforcing"] if not node.verified),
+        lacking=tuple(node.host for node in groups["lacking"]),
+        away=tuple(node.host for node in groups["away"]),
+        unstored=tuple(node.host for node in groups["away"] if Caveat.UNSTORED in node.caveats),
+        unclosable=tuple(node.host for node in view.nodes if Caveat.UNCLOSABLE in node.caveats),
     )
+
+
+def _judge_proxy(node: CheckingNode, wanted_crl: int) -> str:
+    is_behind = not wanted_crl or node.crl_number < wanted_crl
+    if node.bypassed and (node.online or not is_behind):
+        return "bypassed"
+    if Caveat.UNSTORED in node.caveats:
+        return "away"
+    if is_behind or Caveat.TESTING in node.caveats or Caveat.CLOSING in node.caveats:
+        return "lacking" if node.online else "away"
+    return "enforcing"
 
 
 def merge_access(entries: Iterable[wire.Access]) -> list[wire.Access]:

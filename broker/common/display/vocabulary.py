@@ -4,7 +4,7 @@ Each table maps a state, as it appears in JSON and metrics, to its label. The JS
 frozen, and the words are not. Templates use `state_tag(vocabulary.MEMBERS, member.state)`.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 if TYPE_CHECKING:
@@ -30,6 +30,48 @@ CERTIFICATES: Table = {
     "revoked": Label("revoked", "bad", "It was revoked."),
 }
 """An issued certificate, wherever it may be deployed."""
+
+SITES: Table = {
+    "enforced": Label("enforced", "good", "No way in that certmesh can see admits anybody else."),
+    "lacking": Label("pending", "warn", "Its host has yet to confirm the newest change."),
+    "away": Label("not confirmed", "warn", "Its host is offline, or may return to an older list."),
+    "unchecked": Label(
+        "list not in use",
+        "warn",
+        "No proxy asks for the list, so the site is down or admits whoever its configuration does.",
+    ),
+    "bypassed": Label("may be open", "bad", "There is a way around its guard."),
+    "unguarded": Label("not guarded", "plain", "It asks for no client certificate."),
+}
+"""The protection of a site. One with a list is never `unguarded`."""
+
+SITE_CAVEATS: Table = {
+    "testing": Label("being tested", "plain", "Its host is testing it with the new list."),
+    "closing": Label("closing connections", "plain", "Its host is closing open connections."),
+    "unstored": Label("not stored", "warn", "Its host cannot write the list to its disk."),
+    "untested": Label("not tested", "warn", "Its host has not confirmed a recent test of it."),
+    "exposed": Label(
+        "guarded only at its own name",
+        "plain",
+        "It is guarded only at its own name: the application has other ways in.",
+    ),
+    "uninspected": Label(
+        "not inspected", "plain", "It is not inspected for other ways to the application."
+    ),
+    "unclosable": Label(
+        "open connections stay", "plain", "A removal does not end connections that are open."
+    ),
+}
+"""What the state of a site leaves out."""
+_DETAILS = frozenset({"uninspected", "unclosable"})
+
+SITE_TESTS: Table = {
+    "verified": SITES["enforced"],
+    "unverified": SITE_CAVEATS["untested"],
+    "faulty": SITES["bypassed"],
+    "open": SITES["unguarded"],
+}
+"""The same words for one name and port of a service, which may be guarded by a CRL alone."""
 
 DEPLOYMENTS: Table = {
     "served": Label(
@@ -166,6 +208,17 @@ def get_state(table: Table, word: str) -> str:
 
 def format_deployment(state: str) -> str:
     return get_word(DEPLOYMENTS, state)
+
+
+def list_site_labels(state: str, caveats: Iterable[str], *, in_detail: bool = False) -> list[Label]:
+    """Return the label of a site's state, if it has one, and those of its caveats."""
+    shown = (caveat for caveat in caveats if in_detail or caveat not in _DETAILS)
+    labels = [get_label(SITES, state)] if state else []
+    return labels + [get_label(SITE_CAVEATS, caveat) for caveat in shown]
+
+
+def format_site(state: str, caveats: Iterable[str], *, in_detail: bool = False) -> str:
+    return ", ".join(label.word for label in list_site_labels(state, caveats, in_detail=in_detail))
 
 
 def format_renewal_method(method: str) -> str:

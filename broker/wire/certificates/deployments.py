@@ -13,6 +13,7 @@ from broker.wire.command_spans import Commands, Marked
 from broker.wire.hosts.replacement import ServiceSetup
 from broker.wire.monitoring.problems import Action, HealthProblem, build_action
 from broker.wire.people.ssh_trust import ALLOW_MAX, AllowedRole, SSHHostReport
+from broker.wire.revocation.site_reports import InspectionReport, SiteTests
 
 DEPLOYMENTS_MAX = 64
 STORED_MAX = 4
@@ -221,6 +222,8 @@ class HostReport(Body, frozen=True):
     `has_verified_sites` that all have recently refused one. Only the primary sets `ssh`, because it
     sends no heartbeats. `has_hooks` means that a hook deploys its own certificate. `check_listen`
     is the check's address, unless that is the default. `local_names` are those that it announces.
+    `site_tests` is null from an older node, and without `check.sites`. `has_unstored_bundle` means
+    that it applies revocations that it could not write to its disk.
     """
 
     has_probes: bool = False
@@ -236,6 +239,9 @@ class HostReport(Body, frozen=True):
     has_hooks: bool = False
     check_listen: CheckAddress = ""
     local_names: AnnouncedNames = ()
+    site_tests: SiteTests | None = None
+    inspection: InspectionReport = InspectionReport()
+    has_unstored_bundle: bool = False
 
 
 class Duties(Body, frozen=True):
@@ -315,6 +321,9 @@ class Deployment(Body, frozen=True):
     """What its host has observed about the `.local` names that it announces for it."""
     hint_commands: Commands = None
     advice_commands: Commands = None
+    site_state: ids.Text = ""
+    """The `state` of its site, as in the list of sites. It is empty if it has no list."""
+    site_caveats: tuple[ids.Text, ...] = ()
 
     marked_hint = Marked("hint")
     marked_advice = Marked("advice")

@@ -5,6 +5,7 @@ A site is a service whose proxy asks the check for `site:SERVICE`. An entry on i
 exactly their name.
 """
 
+from enum import StrEnum
 from typing import Annotated, Literal
 
 from msgspec import Meta
@@ -29,16 +30,39 @@ NAMES_MAX = 100
 Names = Annotated[tuple[ids.Host, ...], Meta(max_length=NAMES_MAX)]
 
 SiteState = Literal["enforced", "lacking", "away", "unchecked", "bypassed"]
-"""Whether the site's host applies the current list.
+"""Whether the site admits only those on its current list.
 
-It is `lacking` if the host is online and should have it soon, `away` if the host does not report,
-`unchecked` if the site does not ask for this list, and `bypassed` if one of the host's protected
-sites admits a revoked certificate.
+It is `lacking` if the host is online and should confirm that soon, `away` if the host does not
+report or cannot store the list, `unchecked` if the site does not ask for this list, and `bypassed`
+if there is a way around it. Older nodes refuse any other value, so a new detail is a `Caveat`.
 """
 
 
+class Caveat(StrEnum):
+    """What a site's state leaves out. A reader must accept others."""
+
+    TESTING = "testing"
+    """The host has the list, and has yet to test the site with it."""
+    CLOSING = "closing"
+    """The host has the list, and is closing the connections of those who were taken off."""
+    UNSTORED = "unstored"
+    """The host cannot store the list, and returns to an earlier one if it restarts."""
+    UNTESTED = "untested"
+    """The host could not test the site since the last change, or is too old to say."""
+    UNINSPECTED = "uninspected"
+    """The host has not looked for other ways to the application."""
+    EXPOSED = "exposed"
+    """The operator accepts that the application has other ways in."""
+    UNCLOSABLE = "unclosable"
+    """Connections that are open stay open after a removal."""
+
+
 class Site(Body, frozen=True):
-    """A site and the entries on its list. `site` is `SERVICE@HOST`."""
+    """A site and the entries on its list. `site` is `SERVICE@HOST`.
+
+    `caveats` may have `testing`, `closing`, `unstored`, `untested`, `uninspected`, `exposed` and
+    `unclosable`.
+    """
 
     site: ids.Text
     service: ids.Text
@@ -46,6 +70,7 @@ class Site(Body, frozen=True):
     names: tuple[ids.Text, ...]
     admitted: tuple[ids.Text, ...]
     state: SiteState
+    caveats: tuple[ids.Text, ...] = ()
 
 
 class Visitor(Body, frozen=True):
@@ -150,12 +175,15 @@ LIST_PATH = "/v1/services/{name}/list"
 class SiteListStarted(Reply, frozen=True, tag="site-list-started"):
     """Who is on the list afterward. `is_new` is false if the service had a list before.
 
-    `removed` are those whom `empty` took off.
+    `removed` are those whom `empty` took off. Of the request's names that an existing list lacks,
+    `withdrawn` were taken off it or had their access ended, and `addable` are the other known ones.
     """
 
     visitors: tuple[Visitor, ...]
     is_new: bool
     removed: tuple[ids.Text, ...] = ()
+    addable: tuple[ids.Text, ...] = ()
+    withdrawn: tuple[ids.Text, ...] = ()
 
 
 LABELS_MAX = 500

@@ -8,6 +8,7 @@ from broker.wire import ids
 from broker.wire.api import APIRequest, endpoint
 from broker.wire.base import Body, Reply, Request
 from broker.wire.revocation.site_lists import SiteChecks
+from broker.wire.revocation.site_reports import InspectionReport
 
 MEMBER_PREFIX = "member:"
 """Marks a member's name, so that a host cannot pass for a former guest with the same name."""
@@ -78,12 +79,22 @@ Sites = Annotated[tuple[ids.Text, ...], Meta(max_length=SITES_MAX)]
 class ReportSites(Request, frozen=True, tag="report-sites"):
     """Report what the sites in `check.sites` did with a revoked certificate.
 
-    `failing` sites refused it without the check's verdict. Those that did not respond are omitted.
+    `failing` sites refused it without the check's verdict. The `untested` ones gave no result.
+    The test began when this node had the trust bundle of `term` and `bundle_sequence`.
     """
 
     enforcing: Sites = ()
     admitting: Sites = ()
     failing: Sites = ()
+    untested: Sites = ()
+    term: ids.Term = 0
+    bundle_sequence: ids.Sequence = 0
+
+
+class ReportInspection(Request, frozen=True, tag="report-inspection"):
+    """Report what the inspection of this host's sites has found."""
+
+    inspection: InspectionReport
 
 
 @endpoint(
@@ -98,8 +109,8 @@ class ListCheckingNodes(APIRequest["CheckingNodesView"], frozen=True, tag="list-
 class CheckingNode(Body, frozen=True):
     """A node that answers revocation checks, and the CRL that it last reported using.
 
-    `bypassed` means that one of its sites admits revoked certificates regardless, and `verified`
-    that all have recently refused one.
+    `bypassed` means that there is a way around the check at one of its sites, and `verified` that
+    all have refused a revoked certificate since the last change. `caveats` are as for a site.
     """
 
     host: ids.Host
@@ -107,6 +118,7 @@ class CheckingNode(Body, frozen=True):
     online: bool
     bypassed: bool = False
     verified: bool = False
+    caveats: tuple[ids.Text, ...] = ()
 
 
 class CheckingNodesView(Reply, frozen=True, tag="checking-nodes-view"):

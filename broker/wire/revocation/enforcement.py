@@ -131,8 +131,10 @@ class EnforcementReport(Body, frozen=True):
 class CheckReach(Body, frozen=True):
     """The checking nodes with the new CRL, and the online and offline ones without it.
 
-    A `bypassed` node has it, but one of its sites does not ask the check. `unverified` are
-    those of `enforcing` whose sites have not all been seen to ask it.
+    A `bypassed` node has it, but one of its sites has a way around the check. `unverified` are
+    those of `enforcing` whose sites have not all been seen to ask it since. A node is also
+    `lacking` while it tests its sites or closes connections. `unstored` are those of `away` that
+    cannot write the revocation to their disks. On the `unclosable`, open connections continue.
     """
 
     enforcing: tuple[str, ...] = ()
@@ -140,6 +142,8 @@ class CheckReach(Body, frozen=True):
     away: tuple[str, ...] = ()
     bypassed: tuple[str, ...] = ()
     unverified: tuple[str, ...] = ()
+    unstored: tuple[str, ...] = ()
+    unclosable: tuple[str, ...] = ()
 
 
 class RecordGap(Body, frozen=True):

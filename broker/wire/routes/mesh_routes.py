@@ -9,7 +9,7 @@ from broker.wire.cluster import copy_transfer, failover_probes, forwarding, repl
 from broker.wire.hosts import renewal, roster
 from broker.wire.people import sites, ssh
 from broker.wire.processes import remote_workers
-from broker.wire.revocation import reports, site_lists
+from broker.wire.revocation import reports, site_lists, site_reports
 from broker.wire.routes import enroll_routes
 from broker.wire.routes.declaration import OCTET_STREAM, SIGNING_TIMEOUT_MS, NodeRoute, list_routes
 
@@ -118,7 +118,10 @@ HEARTBEAT = NodeRoute(
     body=roster.HeartbeatBody,
     request=roster.RecordHeartbeat,
     reply=roster.HeartbeatAnswer,
-    body_bytes=GOSSIP_BODY_BYTES + deployments.REPORTS_BYTES_MAX + site_lists.REPORT_BYTES_MAX,
+    body_bytes=GOSSIP_BODY_BYTES
+    + deployments.REPORTS_BYTES_MAX
+    + site_lists.REPORT_BYTES_MAX
+    + site_reports.REPORT_BYTES_MAX,
 )
 
 PROBE_KEY_HOLDER = NodeRoute(

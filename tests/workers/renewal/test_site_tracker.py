@@ -18,6 +18,7 @@ from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.workers.fake_sites import FakeSites
 from workers.renewal import client_paths
 from workers.renewal.services import crl_check, reports, site_probe, site_scheduler
+from workers.renewal.services.checked_sites import CheckedSites
 from workers.renewal.services.site_monitor import SiteMonitor
 from workers.renewal.services.site_tracker import ROUTINE_MS, SiteTracker
 
@@ -45,7 +46,7 @@ def finish_tests():
 class Service:
     def __init__(self, paths, settings, clock):
         self.clock, self.is_served = clock, True
-        self.node = Mock(paths=paths, settings=settings)
+        self.node = Mock(paths=paths, settings=settings, checked=CheckedSites(paths, settings))
         self.directory = paths.certificates / SERVICES_DIR / "web"
         for directory in (self.directory, paths.run, paths.trust):
             directory.mkdir(parents=True, exist_ok=True)
@@ -87,15 +88,17 @@ class Service:
             check=replace(settings.check, sites=(CHECKED,)),
             listen=replace(settings.listen, check="127.0.0.1:7649"),
         )
-        return SiteMonitor(self.node.settings, self.node.paths)
+        self.node.checked = CheckedSites(self.node.paths, self.node.settings)
+        return SiteMonitor(self.node.checked, self.node.paths)
 
     def report(self, monitor, late_ms=0):
         ctx = Mock()
+        ctx.node.return_value = Mock(bundle_term=0, bundle_sequence=0)
         self.clock.advance(ROUTINE_MS)
-        monitor.run(ctx)
+        monitor.start_if_due(ctx)
         finish_tests()
         self.clock.advance(late_ms)
-        monitor.run(ctx)
+        monitor.report_if_done(ctx)
         return ctx.ask.call_args and ctx.ask.call_args.args[0]
 
 
@@ -263,7 +266,7 @@ def test_checked_site_has_one_record_and_one_problem(service, sites):
     sites.default = "checked"
     assert service.report(monitor) == ReportSites(enforcing=(CHECKED,))
     assert service.show() == [(True, "enforced")]
-    assert service.report(monitor, late_ms=HOUR_MS) == ReportSites()
+    assert service.report(monitor, late_ms=HOUR_MS) == ReportSites(untested=(CHECKED,))
     sites.has_newest_crl = False
     assert service.report(monitor) is None
 
@@ -320,7 +323,7 @@ def test_silent_checked_site_fails_unless_its_service_is_down(service, sites):
     service.directory.with_suffix(".json").write_text('{"label": "web"}')
     down = DeploymentReport("web", "installed", step="probe", probes=(PORT,))
     reports.save(service.directory.parent, ServiceStatus(down))
-    assert service.report(monitor) == ReportSites()
+    assert service.report(monitor) == ReportSites(untested=(CHECKED,))
 
 
 def test_mariadb_site_is_skipped_unless_it_is_required(service, sites):

@@ -9,6 +9,7 @@ from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
 from broker.wire.node import NodeEndpoint
 from workers.renewal.hook import HookProcessWaiter
+from workers.renewal.services.checked_sites import CheckedSites
 from workers.renewal.services.hooks import SharedReloads
 from workers.shared.certificates.store import CertificateStore
 
@@ -25,4 +26,5 @@ class NodeContext(msgspec.Struct, frozen=True):
     roots: tuple[bytes, ...]
     store: CertificateStore
     find_primary: FindPrimary
+    checked: CheckedSites
     reloads: SharedReloads = msgspec.field(default_factory=SharedReloads)

@@ -39,6 +39,7 @@ from broker.wire.node import Membership
 from workers.renewal import probe
 from workers.renewal.hook import HookProcessWaiter
 from workers.renewal.services import renewer
+from workers.renewal.services.checked_sites import CheckedSites
 from workers.renewal.services.context import FindPrimary, NodeContext
 from workers.renewal.services.reports import report_corrupt_config
 from workers.renewal.services.supplier import IssueCertificate
@@ -68,7 +69,14 @@ class ServiceCertManager:
         self._directory = paths.certificates / service_files.SERVICES_DIR
         store = CertificateStore(paths.certificates, membership.host)
         self._node = NodeContext(
-            paths, settings, waiter, meter, load_trusted_roots(membership), store, find_primary
+            paths,
+            settings,
+            waiter,
+            meter,
+            load_trusted_roots(membership),
+            store,
+            find_primary,
+            CheckedSites(paths, settings),
         )
         self._services: dict[str, tuple[int, renewer.ServiceRenewer | None]] = {}
         self._statuses: dict[str, tuple[int, ServiceStatus]] = {}
@@ -102,6 +110,7 @@ class ServiceCertManager:
         self._forget_removed(labels)
         if not labels:
             return None
+        self._node.checked.refresh()
         self._refresh_policy_if_due(fetch_renew_at)
         trust_stats = tuple(map(get_crl_file_inode_and_mtime, self._watched))
         with locks.lock_directory(self._directory, blocking=False) as acquired:
@@ -160,8 +169,11 @@ class ServiceCertManager:
     def _iter_turns(
         self, services: list[renewer.ServiceRenewer]
     ) -> Iterator[renewer.ServiceRenewer]:
-        """Yield each service, and on a timer member again while it may be restarting."""
-        yield from sorted(services, key=lambda service: service.handled_ms)
+        """Yield each service, and on a timer member again while it may be restarting.
+
+        Those for which a command waits come first.
+        """
+        yield from sorted(services, key=lambda one: (not one.has_command, one.handled_ms))
         waiter = self._node.waiter
         until_ms = boottime_ms() + probe.WAIT_MS
         is_last = not has_once_flag()

@@ -111,6 +111,11 @@ class ServiceRenewer:
         return self._status.is_probing or 0 < self._approval_polls < APPROVAL_FAST_POLLS
 
     @property
+    def has_command(self) -> bool:
+        """Whether a command has asked for something, and has no result yet."""
+        return self._pending is not Request.NONE or self.is_waiting
+
+    @property
     def awaits_restart(self) -> bool:
         return self._deployer.observer.awaits_restart
 
@@ -154,7 +159,7 @@ class ServiceRenewer:
         self._wake_tasks(trust_stats, fraction)
         now_ms = boottime_ms()
         due_ms = min(self._renewal.due_ms, self._trust.due_ms, self._check.due_ms)
-        if now_ms < due_ms and not self._sites.has_result:
+        if now_ms < due_ms and not self._sites.has_news:
             return False
         if not self._is_configured():
             return False  # removed while another service was being handled

@@ -94,6 +94,8 @@ class SiteScheduler:
     def store(self, sites: Iterable[Site]) -> None:
         """Replace the records. If they cannot be saved, the next call tries again."""
         self.sites = tuple(sites)
+        labels = {site.label for site in self.sites}
+        self._timers = {label: timer for label, timer in self._timers.items() if label in labels}
         if self.sites == self._saved:
             return
         is_routine = _list_requirements(self.sites) == _list_requirements(self._saved)
@@ -148,7 +150,9 @@ class SiteScheduler:
 
     def _schedule(self, site: Site, connections: int) -> int:
         """Set the time of a site's next test, and return the delay until then."""
-        timer = self._timers[site.label]
+        timer = self._timers.get(site.label)
+        if timer is None:  # it was removed and added again during the test
+            return 0
         if not _needs_tests(site):
             del self._timers[site.label]
             return 0

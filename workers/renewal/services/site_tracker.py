@@ -40,6 +40,7 @@ class SiteTracker:
         self._live_stamp: str | None = None
         self._is_served: bool | None = None
         self._awaits_test = False
+        self._checked = self._list_checked()
         hooks.on_reload = self._note_reload
 
     @property
@@ -48,8 +49,9 @@ class SiteTracker:
         return self._awaits_test and any(site.is_required for site in self._scheduler.sites)
 
     @property
-    def has_result(self) -> bool:
-        return self._scheduler.has_result
+    def has_news(self) -> bool:
+        """Whether a test has ended, or one of the sites has entered or left `[check] sites`."""
+        return self._scheduler.has_result or self._list_checked() != self._checked
 
     @property
     def fault(self) -> str:
@@ -98,9 +100,9 @@ class SiteTracker:
         self._awaits_test = True
 
     def _follow_certificate(self, store: CertificateStore) -> None:
-        """List the sites again if the live certificate has changed."""
+        """List the sites again if the live certificate or `[check] sites` has changed."""
         stamp = get_crl_file_inode_and_mtime(store.live_symlink_path)
-        if stamp == self._live_stamp:
+        if stamp == self._live_stamp and self._list_checked() == self._checked:
             return
         sites = list(self._scheduler.sites)
         plans = {}
@@ -112,10 +114,14 @@ class SiteTracker:
         elif self._hooks.needs_only_copies():  # as after `join --again`
             plans = self._plan_tests(tuple(site.name for site in sites if site.is_probed))
         # The site monitor has the record of a site in `[check] sites`.
-        targets = map(parse_tls_probe_target, self._node.settings.check.sites)
-        checked = {Site(target.host, target.port).label for target in targets}
+        checked = self._node.checked.labels
         self._plans = {label: plan for label, plan in plans.items() if label not in checked}
         self._scheduler.store(site_verdict.reset(sites, checked))
+        self._checked = self._list_checked()
+
+    def _list_checked(self) -> list[str]:
+        checked = self._node.checked.labels
+        return [site.label for site in self._scheduler.sites if site.label in checked]
 
     def _plan_tests(self, sans: tuple[str, ...]) -> dict[str, SiteTestPlan]:
         targets: dict[Site, list[str]] = {}

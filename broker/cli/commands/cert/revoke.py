@@ -47,7 +47,7 @@ def revoke(
     reason: str,
     compromised: bool,
     dry_run: bool,
-    wait: Duration | None,
+    wait: Duration,
 ) -> int:
     """Revoke one certificate, or a service.
 
@@ -134,7 +134,7 @@ def _report_enforcement(
     ctx: CLIContext,
     serial: str,
     result: inventory.CertificateRevocation | None,
-    wait: Duration | None,
+    wait: Duration,
     *,
     has_file: bool,
 ) -> tuple[dict[str, Any], int]:
@@ -157,9 +157,9 @@ def _report_enforcement(
             "is now refused; the serialNumber in a certificate's subject is a different value",
             serial,
         )
-    report = enforcement.Report(ctx, revoking.get_wait_ms(wait), has_match=not is_unmatched)
+    report = enforcement.Report(ctx, wait.ms, has_match=not is_unmatched)
     details = report.finish(verifiers, entries[0].holder if entries else "")
-    return details, revoking.get_exit_status(details, verifiers, wait)
+    return details, report.get_exit_status()
 
 
 def _read_serial_or_certificate_file(target: str) -> tuple[str, bytes]:

@@ -11,7 +11,7 @@ from broker.cli.options import (
     CommandWithGlobalOptions,
     pass_session,
 )
-from broker.cli.revocation import enforcement
+from broker.cli.revocation import enforcement, site_states
 from broker.cli.revocation import options as revoking
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.usage_error import UsageError
@@ -48,12 +48,12 @@ def revoke(  # noqa: PLR0913 (one parameter for each option)
     force: bool,
     compromised: bool,
     dry_run: bool,
-    wait: Duration | None,
+    wait: Duration,
 ) -> int:
     """Revoke a device's certificates and release its names.
 
-    It then waits up to 20 seconds (--wait) for the hosts that run `trust check`, and reports
-    which of them have the new CRL.
+    It then waits for the hosts with guarded sites, and exits with status 8 if one that is online
+    may still admit the device.
     """
     if bool(serial) + bool(account) + force > 1:
         raise click.UsageError("--serial, --account and --force cannot be used together")
@@ -66,15 +66,17 @@ def revoke(  # noqa: PLR0913 (one parameter for each option)
     )
     if dry_run:
         return _preview(ctx, request, force=force)
+    unclosable = site_states.list_unclosable(ctx, label)
     changed = _revoke_lost(ctx, request) if force else _revoke_known(ctx, request)
-    report = enforcement.Report(ctx, revoking.get_wait_ms(wait))
+    report = enforcement.Report(ctx, wait.ms, knows_sites=unclosable is not None)
     payload = report.finish(["proxies"], label)
+    site_states.warn_of_open_connections(ctx, unclosable or ())
     if ctx.json:
         payload |= {"guest": label, "serial": request.serial, "account": request.account}
         payload |= {"state": "revoked", "changed": changed}
         checks = None if report.checks is None else to_json_value(report.checks)
         ctx.screen.print_json("guest-revoke", payload | {"checks": checks})
-    return revoking.get_exit_status(payload, ["proxies"], wait)
+    return report.get_exit_status()
 
 
 def _preview(ctx: CLIContext, request: RevokeGuest, *, force: bool) -> int:

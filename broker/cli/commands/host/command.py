@@ -18,7 +18,7 @@ from broker.cli.terminal.arguments import HOST
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.common.clock import wall_clock_s
-from broker.common.display import revocation_report, theft_text, wildcards
+from broker.common.display import revocation_report, theft_text, vocabulary, wildcards
 from broker.common.display.domain_grants import describe_domain
 from broker.common.display.formatting import format_count, format_rfc3339, short_id
 from broker.common.display.reporters import describe_known_secrets
@@ -42,8 +42,6 @@ from broker.wire.monitoring.problems import ProblemCode
 from broker.wire.revocation.enforcement import Reach
 
 _format_hosts = partial(abbreviate_list, limit=10)
-DEFAULT_WAIT_MS = 4_000
-"""How long to wait for online members to enforce a revocation if --wait is not given."""
 
 
 @click.group("host", cls=CommandGroup)
@@ -119,7 +117,10 @@ def show(ctx: CLIContext, *, host: str) -> None:
     invite = f"{short_id(view.invite_id)} for {view.invite_pattern}"
     rows = table.build_member_detail_rows(view.member, now)
     rows = [*rows, *(("names below", describe_domain(one)) for one in view.below)]
-    rows += [("site", f"{one.service} admits {site_list.describe_site(one)}") for one in sites]
+    for site in sites:
+        protection = vocabulary.format_site(site.state, site.caveats, in_detail=True)
+        admitted = ", ".join(site.admitted) or "nobody"
+        rows.append(("site", f"{site.service} admits {admitted} ({protection})"))
     rows += [
         ("former site", f"{one.service} admitted {site_list.describe_site(one)}") for one in ended
     ]
@@ -163,13 +164,13 @@ def revoke(
     stolen: bool,
     replaced: bool,
     dry_run: bool,
-    wait: Duration | None,
+    wait: Duration,
 ) -> int:
     """Permanently revoke a host and all its certificates.
 
     If a stolen host had the CA key, `status` then shows each next step until the mesh is safe.
 
-    With --wait, exits with status 8 if an online host does not enforce the revocation in time.
+    Exits with status 8 if an online host does not enforce the revocation in time.
     """
     request = RevokeMember(host, reason, dry_run=dry_run, stolen=stolen, replaced=replaced)
     if replaced:
@@ -181,10 +182,9 @@ def revoke(
     api = ctx.create_api_client()
     revoked = ctx.unless_done(lambda: api.call(request))
     answer = revoked or api.call(GetRevocationPropagation(host))
-    reporter = enforcement.Report(ctx, revoking.get_wait_ms(wait), revoked_hosts=(answer.host,))
+    reporter = enforcement.Report(ctx, wait.ms, revoked_hosts=(answer.host,))
     if not dry_run:
         answer = _wait_for_revocation_to_propagate(ctx, answer, wait)
-    status = Exit.WAITING if wait is not None and answer.lacking and not dry_run else Exit.OK
     if ctx.json:
         _report_open_invite(ctx, answer)
         _report_ca_key(ctx, answer)
@@ -196,7 +196,7 @@ def revoke(
             "member-revoke",
             to_json_value(answer) | {"changed": revoked is not None, "dry_run": dry_run} | report,
         )
-        return status
+        return reporter.get_exit_status()
     verb = "revoked" if revoked is None or not dry_run else "would be revoked"
     ctx.screen.line(f"{answer.host} {verb}: {_describe_serials(answer.serials)}")
     for fingerprint in answer.ssh_keys:
@@ -220,7 +220,7 @@ def revoke(
         )
     _report_ca_key(ctx, answer)
     _report_alert_secrets(ctx, answer)
-    return status
+    return reporter.get_exit_status()
 
 
 def _check_before_prompt(ctx: CLIContext, dry_run: APIRequest[Any]) -> None:
@@ -295,20 +295,19 @@ def _report_open_invite(ctx: CLIContext, answer: RevocationAnswer) -> None:
 @click.argument("host", type=HOST)
 @revoking.WAIT_OPTION
 @pass_session
-def reach(ctx: CLIContext, *, host: str, wait: Duration | None) -> int:
+def reach(ctx: CLIContext, *, host: str, wait: Duration) -> int:
     """Show which hosts enforce the revocation of HOST.
 
     Exits with status 0 if all online hosts enforce it, or 8 if some do not yet.
     """
     answer = ctx.create_api_client().call(GetRevocationPropagation(host))
-    wait_ms = 0 if wait is None else wait.ms
-    reporter = enforcement.Report(ctx, wait_ms)
-    answer = wait_until_nodes_enforce_revocation(ctx, answer, wait_ms)
+    reporter = enforcement.Report(ctx, wait.ms)
+    answer = wait_until_nodes_enforce_revocation(ctx, answer, wait.ms)
     report = _report_enforcement(ctx, reporter, answer)
-    report["complete"] = not answer.lacking
+    report["complete"] = reporter.get_exit_status() == Exit.OK
     if ctx.json:
         ctx.screen.print_json("member-reach", to_json_value(answer) | report)
-    return Exit.OK if report["complete"] else Exit.WAITING
+    return reporter.get_exit_status()
 
 
 @member.command()
@@ -423,13 +422,11 @@ def names(
 
 
 def _wait_for_revocation_to_propagate(
-    ctx: CLIContext, answer: RevocationAnswer, wait: Duration | None
+    ctx: CLIContext, answer: RevocationAnswer, wait: Duration
 ) -> RevocationAnswer:
     """Wait for a revocation to propagate. Online nodes normally get it within two seconds."""
-    if wait is not None:
-        return wait_until_nodes_enforce_revocation(ctx, answer, wait.ms)
     try:
-        return wait_until_nodes_enforce_revocation(ctx, answer, DEFAULT_WAIT_MS)
+        return wait_until_nodes_enforce_revocation(ctx, answer, wait.ms)
     except MeshError:
         return answer  # the revocation succeeded even if polling failed
 

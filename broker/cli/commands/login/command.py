@@ -273,7 +273,7 @@ def _format_access(roles: tuple[str, ...], view: wire.PeopleView) -> str:
 @click.option("--force", is_flag=True, help="Block PERSON even if the CA has no record of them.")
 @ssh_revoke.REASON_OPTION
 @revoking.DRY_RUN_OPTION
-@ssh_revoke.WAIT_OPTION
+@revoking.WAIT_OPTION
 @pass_session
 def block(
     ctx: CLIContext, *, person: str, force: bool, reason: str, dry_run: bool, wait: Duration
@@ -281,7 +281,7 @@ def block(
     """Revoke a person's certificates and refuse further sign-ins.
 
     PERSON is a label from `login list`, an email address or a user name. Every account that has
-    used it is blocked. Exits with status 8 if an online SSH server does not enforce the block yet.
+    used it is blocked. Exits with status 8 if an online host does not enforce the block yet.
     Run the command again to check.
     """
     api = ctx.create_api_client()
@@ -319,7 +319,7 @@ def block(
     payload = report.finish(["proxies"], person)
     if ctx.json:
         ctx.screen.print_json("login-block", to_json_value(answer) | payload)
-    return ssh_revoke.get_exit_status(answer.hosts)
+    return report.get_exit_status() or ssh_revoke.get_exit_status(answer.hosts)
 
 
 def _print_block_plan(ctx: CLIContext, plan: wire.PersonBlockAnswer) -> int:

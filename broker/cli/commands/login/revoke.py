@@ -16,6 +16,7 @@ from broker.cli.commands.ssh import revoke as ssh_revoke
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandWithGlobalOptions, get_schema_name, pass_session
 from broker.cli.revocation import enforcement, site_states
+from broker.cli.revocation import options as revoking
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.prompt import ask_yes_no
 from broker.common import offboarding
@@ -56,7 +57,7 @@ _AFFECTED: dict[AccessKind | None, tuple[enforcement.Verifier, ...]] = {
 @click.option("--keep", multiple=True, metavar="NAME", help="Spare this match. Repeatable.")
 @click.option("--dry-run", is_flag=True, help="Show what would end.")
 @ssh_revoke.REASON_OPTION
-@ssh_revoke.WAIT_OPTION
+@revoking.WAIT_OPTION
 @pass_session
 def revoke(
     ctx: CLIContext,
@@ -100,7 +101,7 @@ def revoke(
     for problem in revocation_report.iter_plan_warnings(plan, ctx.format_command):
         ctx.screen.warn(problem.code, problem.marked_text, problem.subject)
     payload = {"person": person, "access": list(map(to_json_value, plan.access)), "changed": False}
-    payload |= {"sites": list(plan.sites), "site_states": {}}
+    payload |= {"sites": list(plan.sites)} | site_states.to_json({})
     status: int = Exit.ATTENTION if plan.needs_attention else Exit.OK
     if not dry_run:
         if plan.access or plan.unrecorded or plan.sites:
@@ -198,15 +199,20 @@ def _report(
     ctx.screen.report_all(answer.problems)
     affected = {name for one in answer.access + answer.unrecorded for name in _AFFECTED[one.kind]}
     reporter = enforcement.Report(
-        ctx, wait.ms, has_match=answer.has_match, keep=request.keep, affected=affected
+        ctx,
+        wait.ms,
+        has_match=answer.has_match,
+        keep=request.keep,
+        affected=affected,
+        knows_sites=True,
     )
     verifiers = (*_VERIFIERS, *affected.intersection(["nodes"]))
     states = site_states.wait_for_withdrawal(ctx, answer.sites, wait.ms)
     report = reporter.finish(verifiers, request.person, request.also)
-    report["site_states"] = states
+    report |= site_states.to_json(states)
     site_states.report_withdrawal(ctx, states, answer.person, "the new lists")
     if "ssh" in affected or ctx.verbose:
-        ctx.screen.print_note("open SSH sessions and connections are not ended")
+        ctx.screen.print_note("open SSH sessions are not ended")
     # The final search misses what only the ended access led to.
     listed = {one.key for one in reporter.remaining or ()}
     missed = [one for one in answer.similar + answer.forbidden if one.key not in listed]
@@ -218,9 +224,7 @@ def _report(
     report["enforcement"]["other_access"] = list(map(to_json_value, remaining))
     if answer.needs_attention or any(one.name not in request.keep for one in remaining):
         return report, Exit.ATTENTION
-    reaches = filter(None, map(report["enforcement"].get, verifiers))
-    is_waiting = any(reach["lacking"] or reach["ignoring"] for reach in reaches)
-    return report, Exit.WAITING if is_waiting or site_states.is_unenforced(states) else Exit.OK
+    return report, Exit.WAITING if site_states.is_unenforced(states) else reporter.get_exit_status()
 
 
 def _note_unowned_access(ctx: CLIContext, api: APIClient, plan: EndAccessAnswer) -> None:

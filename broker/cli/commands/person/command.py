@@ -42,7 +42,7 @@ def allow(ctx: CLIContext, *, person: str, sites: tuple[str, ...], dry_run: bool
     for site in answer.inherited:
         text = f"{site} admitted an earlier {name}, whose access was ended; the application would "
         ctx.screen.warn(ProblemCode.SITE_NAME_REUSED, f"{text}open that person's account", site)
-    states = {}
+    states: site_states.Outcomes = {}
     if not dry_run:
         if answer.inherited:
             ctx.confirm(f"Is this the same {name}, or was that account deleted?")
@@ -51,10 +51,10 @@ def allow(ctx: CLIContext, *, person: str, sites: tuple[str, ...], dry_run: bool
         states = site_states.wait(ctx, answer.allowed, wait_ms, pending={"lacking"})
     for site in () if ctx.json else answer.allowed:
         ctx.screen.line(_describe_admission(site, answer.visitor, states.get(site)))
-    site_states.warn(ctx, states, "may not admit " + name)
+    site_states.report_admission(ctx, states, name)
     _warn_of_devices(ctx, answer.visitor)
     if ctx.json:
-        fields = {"site_states": states, "dry_run": dry_run}
+        fields = site_states.to_json(states) | {"dry_run": dry_run}
         ctx.screen.print_json("person-allow", to_json_value(answer) | fields)
 
 
@@ -62,7 +62,7 @@ def allow(ctx: CLIContext, *, person: str, sites: tuple[str, ...], dry_run: bool
 @click.argument("person")
 @click.argument("sites", nargs=-1, required=True, metavar="SITE...")
 @revoking.DRY_RUN_OPTION
-@revoking.DEFAULT_WAIT_OPTION
+@revoking.WAIT_OPTION
 @pass_session
 def disallow(
     ctx: CLIContext, *, person: str, sites: tuple[str, ...], dry_run: bool, wait: Duration
@@ -82,15 +82,15 @@ def disallow(
         command = ctx.format_command(shlex.join(("person", "disallow", entry.name, entry.site)))
         text = f"{entry.site} still admits {name} through the entry {entry.name}; if that should "
         ctx.screen.report(ProblemCode.ACCESS_REMAINS, t"{text}end too: {command}", entry.name)
-    payload = to_json_value(answer) | {"site_states": {}, "dry_run": dry_run}
+    payload = to_json_value(answer) | site_states.to_json({}) | {"dry_run": dry_run}
     status: int = Exit.OK
     if not dry_run:
         reporter = enforcement.Report(ctx, wait.ms, affected=())
         states = site_states.wait_for_withdrawal(ctx, answer.disallowed, wait.ms)
         site_states.report_withdrawal(ctx, states, name, "this")
         report = reporter.finish(["key_holders"])
-        payload |= report | {"site_states": states}
-        status = revoking.get_exit_status(report, ["key_holders"], wait)
+        payload |= report | site_states.to_json(states)
+        status = reporter.get_exit_status()
         if site_states.is_unenforced(states):
             status = Exit.WAITING
     if ctx.json:
@@ -130,12 +130,14 @@ def _can_connect(visitor: wire.Visitor) -> bool:
     return is_machine or bool(_list_means(visitor))
 
 
-def _describe_admission(site: str, visitor: wire.Visitor, state: site_states.State | None) -> str:
-    """Say "admits" only if the visitor can open the site now. A dry run has no `state`."""
-    if state is None:
+def _describe_admission(
+    site: str, visitor: wire.Visitor, outcome: site_states.Outcome | None
+) -> str:
+    """Say "admits" only if the visitor can open the site now. A dry run has no `outcome`."""
+    if outcome is None:
         verb = "would admit" if _can_connect(visitor) else "would list"
     else:
-        verb = "admits" if state == "enforced" and _can_connect(visitor) else "lists"
+        verb = "admits" if outcome.state == "enforced" and _can_connect(visitor) else "lists"
     means = _list_means(visitor)
     joined = " and ".join(filter(None, (", ".join(means[:-1]), *means[-1:])))
     return f"{site} {verb} {visitor.name}" + (f", with {joined}" if means else "")

@@ -8,8 +8,8 @@ import click
 from broker.cli.commands import access
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandWithGlobalOptions, pass_session
-from broker.cli.revocation import site_states
 from broker.cli.terminal.json_output import to_json_value
+from broker.common.display import vocabulary
 from broker.common.errors import MeshError, NotFoundError, NotPrimaryError
 from broker.common.sentences import Sentence
 from broker.wire.monitoring.problems import ProblemCode
@@ -127,7 +127,12 @@ def _build_row(visitor: wire.Visitor, owned: list[OwnedAccess]) -> tuple[str, ..
 
 def _print_sites(ctx: CLIContext, sites: Iterable[wire.Site]) -> None:
     rows = [
-        (one.site, _join(one.names), site_states.WORDS[one.state], _join(one.admitted))
+        (
+            one.site,
+            _join(one.names),
+            vocabulary.format_site(one.state, one.caveats),
+            _join(one.admitted),
+        )
         for one in sites
     ]
     ctx.screen.print_table(("SITE", "NAMES", "STATE", "LIST"), rows)

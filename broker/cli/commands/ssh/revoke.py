@@ -27,7 +27,6 @@ from broker.wire.people.login import BlockPerson
 from broker.wire.revocation.enforcement import Reach
 
 REASON_OPTION = click.option("--reason", default="", help="Reason to record in the audit log.")
-WAIT_OPTION = revoking.DEFAULT_WAIT_OPTION
 
 
 @click.command(cls=CommandWithGlobalOptions)
@@ -39,7 +38,7 @@ WAIT_OPTION = revoking.DEFAULT_WAIT_OPTION
 @click.option("--force", is_flag=True, help="Revoke LABEL even if the CA has no record of it.")
 @REASON_OPTION
 @revoking.DRY_RUN_OPTION
-@WAIT_OPTION
+@revoking.WAIT_OPTION
 @pass_session
 def revoke(
     ctx: CLIContext,
@@ -107,7 +106,7 @@ def revoke(
     if ctx.json:
         payload |= {"changed": not plan.already}
         ctx.screen.print_json("ssh-revoke", to_json_value(answer) | payload)
-    return get_exit_status(answer)
+    return report.get_exit_status() or get_exit_status(answer)
 
 
 def _list_other_verifiers(
@@ -209,7 +208,7 @@ def get_reach(answer: wire.SSHRevocationAnswer) -> Reach:
 )
 @REASON_OPTION
 @revoking.DRY_RUN_OPTION
-@WAIT_OPTION
+@revoking.WAIT_OPTION
 @pass_session
 def revoke_ca(ctx: CLIContext, *, current: bool, dry_run: bool, reason: str, wait: Duration) -> int:
     """Permanently end the access of every SSH CA that a rollover has replaced.
@@ -254,7 +253,7 @@ def revoke_ca(ctx: CLIContext, *, current: bool, dry_run: bool, reason: str, wai
                 t"laptops and other machines without a node still trust these keys; give clients "
                 t"the output of `{hosts}` and `{host_krl}`, and servers that of `{user_krl}`"
             )
-    report = enforcement.Report(ctx)
+    report = enforcement.Report(ctx, wait.ms)
     if not dry_run:
         report.add("ssh", get_reach(answer.revocation))
     payload = report.finish([]) | {"changed": not already, "dry_run": dry_run}

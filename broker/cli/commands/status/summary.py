@@ -127,7 +127,11 @@ def _print_services(ctx: CLIContext, view: StatusView) -> None:
     shown = rows if ctx.verbose else rows[:SERVICES_SHOWN]
     if shown:
         headings = ("SERVICE", "HOST", "STATE", "CERTIFICATE", "NAMES")
-        screen.print_table(headings, (_format_service(e, view, ctx) for e in shown))
+        table = [_format_service(entry, view, ctx) for entry in shown]
+        lists = [vocabulary.format_site(entry.site_state, entry.site_caveats) for entry in shown]
+        if any(lists):
+            table = [(*row, text or "-") for row, text in zip(table, lists, strict=True)]
+        screen.print_table((*headings, "LIST") if any(lists) else headings, table)
     elif not note:
         where = " on this host" if view.node.role == "member" else ""
         screen.print_wrapped(

@@ -6,21 +6,27 @@ from msgspec.structs import replace
 
 from broker.common.errors import UnavailableError
 from broker.common.units import Millis
-from broker.server.authority.revocation import ssh_trust
+from broker.server.authority.revocation import memory, ssh_trust
 from broker.server.authority.signing import crl, trust
 from broker.server.engine.core.batch import Batch
-from broker.server.engine.core.caller import Caller
+from broker.server.engine.core.caller import Caller, Moment
 from broker.server.engine.core.handler import handler
 from broker.server.engine.node.logic import revocations
 from broker.server.engine.node.state import NodeState
 from broker.server.engine.peers import peer_auth
+from broker.server.engine.peers.deployments import record_own_reports
 from broker.server.engine.peers.presence import compute_heartbeat_timeout_s, has_reported_since
+from broker.server.holders.revocation_publishing.protection import HostSites
 from broker.server.holders.revocation_publishing.state import PublishingState
 from broker.server.rules.pki import ssh_identities
 from broker.wire.base import Ack
-from broker.wire.events import DeploymentsChanged
+from broker.wire.certificates.deployments import HostReport
+from broker.wire.events import DeploymentsChanged, WorkAvailable
+from broker.wire.hosts.roster import TrustBundleContents
 from broker.wire.ids import Service
 from broker.wire.revocation import checks as wire
+from broker.wire.revocation import site_reports
+from broker.wire.revocation.site_lists import SiteChecks
 
 HOLDERS_MAX = 12_000
 BLOCKS_MAX = 2_000
@@ -51,9 +57,16 @@ def get_check_state(
     bundle = publishing.node.mesh_view.newest_bundle
     position = (bundle.head.term, bundle.bundle_sequence) if bundle else ()
     version = f"{crls.number if crls else 0} {position} {zlib.crc32(b''.join(issuers))}"
+    if (held := publishing.node.get_held_lists(caller.now_ms)) is not None:
+        version += f" held {held.digest}"  # its own bundle and CRL no longer change
     if version == request.version:
         return wire.CheckState(version)
+    if _get_own_report(publishing.node).site_tests is not None:
+        batch.publish(WorkAvailable(Service.RENEWAL))  # it tests the sites after each change
     serials = (*bundle.revoked_serials, *bundle.outgrown_serials) if bundle else ()
+    if held is not None:
+        adopted = memory.list_revoked_serials_missing_from_journal(publishing.node, caller.now)
+        serials += tuple(adopted)[-revocations.BUNDLE_REVOKED_MAX :]
     return wire.CheckState(version, issuers, serials, _list_revoked_holders(publishing.node))
 
 
@@ -69,7 +82,62 @@ def report_sites(
     if set(after := [*request.admitting, *still_open]) != set(before):
         kept = list(dict.fromkeys(after))[: wire.SITES_MAX]
         batch.set_node_local_value(LOCAL_OPEN_SITES, " ".join(kept).encode())
+    results = {
+        **dict.fromkeys(request.untested, site_reports.UNTESTED),
+        **dict.fromkeys(request.enforcing, site_reports.PASSED),
+        **dict.fromkeys(request.admitting, site_reports.ADMITTING),
+        **dict.fromkeys(request.failing, site_reports.FAILING),
+    }
+    results |= {site: site_reports.ADMITTING for site in after if site in request.untested}
+    tests = site_reports.SiteTests(
+        request.term, request.bundle_sequence, site_reports.fit_results(results)
+    )
+    report = replace(_get_own_report(publishing.node), site_tests=tests)
+    record_own_reports(publishing.node, batch, host=report)
     return Ack()
+
+
+@handler(by=Service.RENEWAL)
+def report_inspection(
+    publishing: PublishingState, batch: Batch, _caller: Caller, request: wire.ReportInspection
+) -> Ack:
+    """The host's report is stored, so a finding outlasts a restart."""
+    report = replace(_get_own_report(publishing.node), inspection=request.inspection)
+    record_own_reports(publishing.node, batch, host=report)
+    return Ack()
+
+
+def _get_own_report(node: NodeState) -> HostReport:
+    return node.deployments.get_host(node.membership.member_id if node.membership else "")
+
+
+def get_own_site_checks(publishing: PublishingState, now_ms: Millis) -> SiteChecks | None:
+    is_running = get_crl_number_in_use(publishing, now_ms) is not None
+    return publishing.site_checks if is_running else None
+
+
+def describe_sites(publishing: PublishingState, at: Moment, member_id: str) -> HostSites:
+    """Collect what this node knows about a member's sites."""
+    node = publishing.node
+    view = node.mesh_view
+    current = _get_version(view.newest_bundle)
+    if node.role == "primary":
+        current = (node.ledger.term, node.get_last_bundle_change_sequence())
+    report = node.deployments.get_host(member_id)
+    if node.membership is not None and node.membership.member_id == member_id:
+        checks = get_own_site_checks(publishing, at.now_ms)
+        stored = current if node.role == "primary" else _get_version(view.bundle)
+        return HostSites(report, checks, is_online=True, current=current, stored=stored)
+    presence = node.presence.get(member_id)
+    if presence is None:
+        return HostSites(report, None, is_online=False, current=current, stored=(0, 0))
+    is_online = presence.seen_at >= at.now - compute_heartbeat_timeout_s(node)
+    stored = (presence.bundle_term, presence.bundle_sequence)
+    return HostSites(report, presence.site_checks, is_online, current, stored)
+
+
+def _get_version(bundle: TrustBundleContents | None) -> tuple[int, int]:
+    return (bundle.head.term, bundle.bundle_sequence) if bundle else (0, 0)
 
 
 def list_open_sites(publishing: PublishingState) -> list[str]:
@@ -125,7 +193,9 @@ def list_checking_nodes(
     nodes = []
     if own is not None and node.membership:
         entry = wire.CheckingNode(node.host, own, online=True)
-        nodes.append(_add_sites(node, node.membership.member_id, entry))
+        nodes.append(
+            _add_sites(entry, describe_sites(publishing, caller, node.membership.member_id))
+        )
     online_since = caller.now - compute_heartbeat_timeout_s(node)
     for member_id in node.presence.ids():
         presence = node.presence.get(member_id)
@@ -135,7 +205,7 @@ def list_checking_nodes(
         if member is not None and member.state == "active" and member.host != node.host:
             is_online = presence.seen_at >= online_since
             entry = wire.CheckingNode(member.host, presence.check_crl, is_online)
-            nodes.append(_add_sites(node, member_id, entry))
+            nodes.append(_add_sites(entry, describe_sites(publishing, caller, member_id)))
     nodes.sort(key=lambda each: (each.crl_number, each.host))
     crls = crl.get_or_sign_crls(publishing.authority, batch, caller.now)
     version = (ledger.term, ledger.get_last_bundle_change_sequence())
@@ -156,6 +226,7 @@ def list_checking_nodes(
     )
 
 
-def _add_sites(node: NodeState, member_id: str, entry: wire.CheckingNode) -> wire.CheckingNode:
-    report = node.deployments.get_host(member_id)
-    return replace(entry, bypassed=report.has_open_site, verified=report.has_verified_sites)
+def _add_sites(entry: wire.CheckingNode, host: HostSites) -> wire.CheckingNode:
+    return replace(
+        entry, bypassed=host.is_open, verified=host.is_verified, caveats=host.list_caveats()
+    )

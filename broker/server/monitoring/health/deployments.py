@@ -15,6 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from broker.common import sentences
+from broker.common.clock import boottime_ms
 from broker.common.duration import format_age, format_duration_floor
 from broker.common.errors import NotFoundError
 from broker.common.sentences import Command, Sentence, Wording, on_host
@@ -23,12 +24,13 @@ from broker.common.units import UnixSeconds
 from broker.server.authority.changes.ssh_rollover import get_member_ssh_status_report
 from broker.server.cluster.failover import restored_services
 from broker.server.engine.core.batch import Batch
-from broker.server.engine.core.caller import Caller
+from broker.server.engine.core.caller import Caller, Tick
 from broker.server.engine.core.handler import handler
 from broker.server.engine.node import clock
 from broker.server.engine.node.state import NodeState
 from broker.server.engine.peers import absence, host_services, presence, standby_levels
 from broker.server.engine.peers.deployments import find_objections, list_watched_members
+from broker.server.holders.revocation_publishing import site_checks
 from broker.server.holders.roster.member_views import MemberSummaryBuilder, build_local_node_summary
 from broker.server.holders.roster.state import RosterState
 from broker.server.monitoring.health import hosts, removal
@@ -73,7 +75,7 @@ def list_deployments(
     for number, member in enumerate(members):
         if number == limit or size_bytes > PAGE_BYTES_MAX:
             return deployments.DeploymentsView(tuple(entries), members[number - 1].host)
-        of_member = list_of_member(roster.node, member, now)
+        of_member = _add_protection(roster, list_of_member(roster.node, member, now), now)
         entries += of_member
         size_bytes += len(msgspec.msgpack.encode(of_member))
     return deployments.DeploymentsView(tuple(entries))
@@ -128,7 +130,14 @@ def list_overview(
             size_bytes += len(msgspec.msgpack.encode(entry))
             if size_bytes > PAGE_BYTES_MAX:
                 break
-    return tuple(entries)
+    return tuple(_add_protection(roster, entries, now))
+
+
+def _add_protection(
+    roster: RosterState, entries: Iterable[deployments.Deployment], now: UnixSeconds
+) -> list[deployments.Deployment]:
+    at = Tick(boottime_ms(), now)
+    return [site_checks.add_protection(roster.publishing, at, entry) for entry in entries]
 
 
 def _iter_unobserved(roster: RosterState, now: UnixSeconds) -> Iterator[deployments.Deployment]:

@@ -46,6 +46,7 @@ from broker.server.monitoring.health import (
     roles,
     service_grace,
     services,
+    sites,
     theft,
     unreachable_primary,
     wrong_clock,
@@ -114,6 +115,7 @@ def collect(
         return [problem for problem in warnings if _concerns_held_copy(problem)]
     if stolen := list(theft.iter_problems(health, at)):  # its remedy covers the rollover
         warnings = [p for p in warnings if p.code != ProblemCode.CA_ROLLOVER_UNFINISHED] + stolen
+    warnings.extend(sites.iter_problems(health.node))
     if health.node.role == "member":
         warnings.extend(local_names.iter_own_problems(health.node))
     if health.node.role == "primary":
@@ -123,7 +125,8 @@ def collect(
         warnings.extend(hosts.excuse_if_often_off(health.node, p, at.now) for p in unenforced)
         warnings.extend(root_key.iter_problems(health.authority))
         warnings.extend(shared_names.iter_warnings(health.node))
-        warnings.extend(local_names.iter_problems(health.node, at.now))
+        clones = find_cloned_key_holders(health.failover, at.now_ms)
+        warnings.extend(local_names.iter_problems(health.node, at.now, clones))
         for member in certificates.iter_suspects(health, at.now):
             warnings.extend(certificates.iter_of_host(health, member, at.now))
         warnings.extend(certificates.iter_grace_advice(health, at.now))

@@ -4,6 +4,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
 
+from msgspec.structs import replace
+
 from broker.common import sentences
 from broker.common.errors import MeshError
 from broker.common.sentences import Command, Sentence, Wording, on_host
@@ -13,6 +15,7 @@ from broker.common.settings.sections import Settings
 from broker.common.text import abbreviate_list, replace_unprintable
 from broker.common.units import UnixSeconds
 from broker.server.engine.core.caller import Moment
+from broker.server.engine.host_reports.deployments import MemberDeployments
 from broker.server.engine.node.state import NodeState
 from broker.server.engine.peers import host_services, presence
 from broker.server.holders.revocation_publishing.proxy_checks import list_open_sites
@@ -38,6 +41,7 @@ from broker.wire.monitoring.problems import (
     build_problem,
 )
 from broker.wire.monitoring.problems import ProblemCode as Code
+from broker.wire.revocation.site_reports import PASSED, UNTESTED, InspectionReport, SiteTests
 
 HOSTS_MAX = 256
 CHECK_SILENCE_MS = 20_000
@@ -69,6 +73,11 @@ def build_report(health: HealthState, at: Moment) -> HostReport:
     problems = lasting[:HOST_PROBLEMS_MAX] if health.node.role == "member" else []
     checkers = {name for name in health.processes.programs if name.startswith(Service.RENEWAL)}
     can_notify = not any(problem.subject.startswith(Service.NOTIFY) for problem in health.found)
+    node = health.node
+    view = node.mesh_view
+    own_id = node.membership.member_id if node.membership else ""
+    own = node.deployments.get(own_id)
+    before = node.deployments.get_host(own_id)
     return HostReport(
         has_probes=bool(saved.renewal.probe),
         has_check=bool(saved.listen.check),
@@ -84,7 +93,31 @@ def build_report(health: HealthState, at: Moment) -> HostReport:
         ssh=health.node.own_certificate.ssh if health.node.role == "primary" else None,
         has_hooks=_has_deploy_hooks(health, saved),
         local_names=local_names.list_own(health.processes, at.now_ms),
+        site_tests=_expire_tests(health, before.site_tests, saved, at),
+        inspection=before.inspection if _may_have_sites(own, saved) else InspectionReport(),
+        has_unstored_bundle=node.role != "primary" and view.newest_bundle is not view.bundle,
     )
+
+
+def _expire_tests(
+    health: HealthState, tests: SiteTests | None, saved: Settings, at: Moment
+) -> SiteTests | None:
+    """Drop the results of sites that are no longer tested, and a pass that is no longer recent."""
+    if tests is None or not saved.check.sites:
+        return None
+    is_recent = at.now_ms < health.roster.publishing.sites_until_ms
+    results = {
+        site: UNTESTED if result == PASSED and not is_recent else result
+        for site, result in tests.results.items()
+        if site in saved.check.sites
+    }
+    return replace(tests, results=results)
+
+
+def _may_have_sites(own: MemberDeployments | None, saved: Settings) -> bool:
+    """A worker that starts on a host without sites reports nothing, so it ends no finding."""
+    setups = (report.setup for report in (own.reports if own else ()))
+    return bool(saved.check.sites) or any(setup is None or setup.backend for setup in setups)
 
 
 def _shorten(problem: HealthProblem) -> HealthProblem:

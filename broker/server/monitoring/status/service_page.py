@@ -2,7 +2,6 @@
 
 import shlex
 from collections.abc import Iterator
-from contextlib import suppress
 from typing import cast
 
 from msgspec.structs import replace
@@ -10,12 +9,12 @@ from msgspec.structs import replace
 from broker.common.deploy import add_command, sites
 from broker.common.errors import NotFoundError
 from broker.common.sentences import Command
-from broker.common.settings.probe_target import list_server_names, parse_tls_probe_target
 from broker.common.text import TEXT_LENGTH_MAX
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
 from broker.server.holders.renewal_scheduling import service_renewals
+from broker.server.holders.revocation_publishing import protection
 from broker.server.holders.roster.replacement import describe_options
 from broker.server.monitoring.health.deployments import list_deployments
 from broker.server.monitoring.health.finding import parse_service_subject
@@ -31,6 +30,7 @@ from broker.wire.certificates.deployments import (
 )
 from broker.wire.hosts.replacement import ReplacementStep
 from broker.wire.ids import Service
+from broker.wire.revocation import site_reports
 
 ALERTS_MAX = 10
 
@@ -111,21 +111,24 @@ def _judge_site(site: SiteReport) -> wire.SiteProtection | None:
 
 
 def _iter_checked_sites(entry: Deployment, host: HostReport) -> Iterator[wire.SiteProtection]:
-    """Yield the service's sites that ask the revocation check. Its host reports them as one."""
-    for url in host.check_sites:
-        with suppress(ValueError):  # the host's report is not validated
-            target = parse_tls_probe_target(url)
-            if list_server_names(url, entry.names) != [target.host]:
-                continue
-            label = f"{target.host}:{target.port}"
-            if host.has_verified_sites:
-                yield wire.SiteProtection(label, "verified", sites.DESCRIPTIONS["enforced"])
-            elif host.has_open_site:
-                detail = f"or another site of {entry.host} admits revoked clients"
-                yield wire.SiteProtection(label, "faulty", detail)
-            else:
-                detail = f"or another site of {entry.host} has not passed a recent test"
-                yield wire.SiteProtection(label, "unverified", detail)
+    """Yield the service's sites that ask the revocation check."""
+    results = host.site_tests.results if host.site_tests else {}
+    for url in dict.fromkeys((*host.check_sites, *results)):
+        if not protection.is_served_by(url, entry.names):
+            continue
+        label = url.removeprefix("tcp://")
+        result = results.get(url)
+        if host.inspection.is_open(entry.name):
+            yield wire.SiteProtection(label, "faulty", "has a way around its guard")
+        elif result == site_reports.ADMITTING:
+            yield wire.SiteProtection(label, "faulty", sites.DESCRIPTIONS["admits_revoked"])
+        elif result is None and host.has_open_site:
+            detail = f"or another site of {entry.host} admits revoked clients"
+            yield wire.SiteProtection(label, "faulty", detail)
+        elif result == site_reports.PASSED or (result is None and host.has_verified_sites):
+            yield wire.SiteProtection(label, "verified", sites.DESCRIPTIONS["enforced"])
+        else:
+            yield wire.SiteProtection(label, "unverified", "has not passed a recent test")
 
 
 def _iter_alerts(

@@ -4,14 +4,16 @@ import shlex
 
 import click
 import pytest
+from msgspec.structs import replace
 
 from broker.cli.context import CLIContext
 from broker.common.errors import UnknownKindError
 from broker.common.runtime.exit_codes import Exit
-from broker.wire.certificates.deployments import DeploymentReport, HostReport
+from broker.wire.base import Ack
+from broker.wire.certificates.deployments import DeploymentReport
 from broker.wire.hosts.replacement import ServiceSetup
 from broker.wire.ids import Service
-from broker.wire.revocation.checks import CheckState, GetCheckState
+from broker.wire.revocation.checks import CheckState, GetCheckState, ReportSites
 from broker.wire.revocation.site_lists import GetSiteLists, SiteChecks, SiteListsReply
 from tests.support.cli.real_console import running_console
 from tests.support.mesh import guest_helpers
@@ -21,6 +23,7 @@ from workers.console import forwarding
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("real_mesh")]
 NEWEST_CRL = 2**52
+SITES = ("tcp://photos-birch.local:443", "tcp://wiki-birch.local:443")
 
 
 class Check:
@@ -32,6 +35,11 @@ class Check:
         self.asked = ("photos", "wiki")
         self.stuck_steps = 0
         self.lists = SiteListsReply()
+        self.node.deployments = ()
+        self.node.report_own_certificate()
+        self.node.broker.paths.settings.write_text(f"[check]\nsites = {list(SITES)}\n")
+        self.tests = ReportSites(enforcing=SITES)
+        self.checks = {}
 
     def step(self):
         if not self.node.down:
@@ -40,7 +48,14 @@ class Check:
             else:
                 self.mesh.poll_trust_bundles(self.node)
                 self.lists = self.node.ask(Service.GATEWAY, GetSiteLists(), SiteListsReply)
-            report = SiteChecks(self.lists.term, self.lists.bundle_sequence, self.asked)
+            report = SiteChecks(
+                self.lists.term, self.lists.bundle_sequence, self.asked, **self.checks
+            )
+            if self.tests is not None:
+                tests = replace(
+                    self.tests, term=report.term, bundle_sequence=report.bundle_sequence
+                )
+                self.node.ask(Service.RENEWAL, tests, Ack)
             self.node.ask(Service.GATEWAY, GetCheckState("", NEWEST_CRL, report), CheckState)
             self.mesh.send_heartbeats(self.node)
         self.mesh.run(self.mesh.step_ms)
@@ -159,16 +174,13 @@ def test_disallow_returns_once_the_host_refuses(certmesh, atlas, check):
         ("away", "check.outdated", Exit.OK),
     ],
 )
-def test_withdrawal_names_the_host_that_lags(
-    certmesh, check, monkeypatch, words, state, code, status
-):
+def test_withdrawal_names_the_host_that_lags(certmesh, check, words, state, code, status):
     check.step()
     check.stuck_steps = 1_000 if state == "lacking" else 0
     if state == "unchecked":
         check.asked = ("wiki",)
     if state == "bypassed":
-        reports = check.mesh["atlas"].broker.subsystems.node.deployments
-        monkeypatch.setattr(type(reports), "get_host", lambda *_: HostReport(has_open_site=True))
+        check.tests = ReportSites(admitting=SITES[:1])
     if state == "away":
         check.node.down = True
         check.mesh.run(120_000)

@@ -9,11 +9,9 @@ from broker.cli.api.client import APIClient
 from broker.cli.commands.cert.services.certs import ServiceFiles
 from broker.cli.commands.ssh import revoke as ssh_revoke
 from broker.cli.revocation import enforcement as cli_enforcement
-from broker.cli.revocation import options as revoking
 from broker.cli.root_command import root
 from broker.common.deploy.service import CommandRequest, ServiceDescription
 from broker.common.display import revocation_report
-from broker.common.duration import Duration
 from broker.common.runtime.exit_codes import Exit
 from broker.server.holders.access import enforcement
 from broker.wire.certificates.guests import ServiceReleased
@@ -167,20 +165,6 @@ def test_wait_exits_with_8_while_an_online_host_lacks_it(
         assert done.status == Exit.WAITING, (words, done.out, done.err)
     for command in ("token revoke ci", "device revoke phone"):
         assert certmesh(*command.split(), "--yes").status == Exit.OK
-
-
-@pytest.mark.parametrize(
-    ("proxies", "key_holders"),
-    [
-        (None, None),
-        ({"lacking": [], "ignoring": ["nas"]}, None),
-        ({"lacking": [], "ignoring": []}, {"lacking": ["nas"], "ignoring": []}),
-    ],
-)
-def test_only_wait_turns_an_unconfirmed_report_into_status_8(proxies, key_holders):
-    report = {"enforcement": {"proxies": proxies, "key_holders": key_holders}}
-    assert revoking.get_exit_status(report, ["proxies"], Duration(0)) == Exit.WAITING
-    assert revoking.get_exit_status(report, ["proxies"], None) == Exit.OK
 
 
 @pytest.fixture

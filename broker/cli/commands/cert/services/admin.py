@@ -1,5 +1,6 @@
 """The `certmesh cert` commands that list, show, grant and revoke the services of any host."""
 
+from contextlib import suppress
 from typing import Any, get_args
 
 import click
@@ -20,7 +21,7 @@ from broker.common.display import vocabulary, wildcards
 from broker.common.display.formatting import format_rfc3339
 from broker.common.display.services import build_revocation_error, describe_revocation, format_names
 from broker.common.duration import Duration, format_due_in, format_duration_floor
-from broker.common.errors import ConflictError, NotFoundError
+from broker.common.errors import ConflictError, MeshError, NotFoundError
 from broker.common.proxy import site_records
 from broker.common.runtime.exit_codes import Exit
 from broker.common.sentences import Command
@@ -142,11 +143,23 @@ def _find_admitted(
         return [], None
     for site in site_list.fetch_all(api).sites:
         if (site.service, site.host) == (label, row["host"]):
-            return [("admits", site_list.describe_site(site))], list(site.admitted)
+            return [("admits", ", ".join(site.admitted) or "nobody")], list(site.admitted)
     if is_local and (visitors := site_list.fetch_existing(api, label)) is not None:
         text = f"{site_list.describe(visitors)}, if its proxy asks for this list"
         return [("admits", text)], site_list.list_names(visitors)
     return [], None
+
+
+def _find_protection(api: APIClient, row: dict[str, Any]) -> tuple[str, tuple[str, ...]]:
+    """Return the state of a service's list, or "" if it has none, and the state's caveats."""
+    for site in site_list.fetch_all(api).sites if row["admitted"] is not None else ():
+        if (site.service, site.host) == (row["service"], row["host"]):
+            return site.state, site.caveats
+    with suppress(MeshError):  # a plain member knows only its own
+        for entry in service_grants.list_deployed(api, row["host"]):
+            if entry.name == row["service"]:
+                return entry.site_state, entry.site_caveats
+    return "", ()
 
 
 def show(ctx: CLIContext, target: str) -> int:
@@ -161,6 +174,7 @@ def show(ctx: CLIContext, target: str) -> int:
             row["sites"] = [site_rows.to_json(site, now) for site in sites]
         ctx.screen.print_json_at_end("cert-show-service", row)
     else:
+        protection = vocabulary.format_site(*_find_protection(api, row), in_detail=True)
         shown = [site for site in sites or () if ctx.verbose or site_rows.is_worth_showing(site)]
         ctx.screen.print_label_value_pairs(
             [
@@ -170,6 +184,7 @@ def show(ctx: CLIContext, target: str) -> int:
                 ("names", ", ".join(row["names"]) or "-"),
                 *(("lookup", one.text) for one in resolution),
                 *admission,
+                *([("list", protection)] if protection else ()),
                 *([("issuer", row["issuer"] or "-")] if row["source"] else ()),
                 *([("source", row["source"])] if row["source"] else ()),
                 ("valid until", row["not_after"] or "-"),
@@ -298,7 +313,7 @@ def revoke(
     *,
     compromised: bool,
     dry_run: bool,
-    wait: Duration | None,
+    wait: Duration,
 ) -> int:
     """End the grant of `SERVICE@HOST`, and revoke its certificates. The host may be offline."""
     api = ctx.create_api_client()
@@ -323,7 +338,8 @@ def revoke(
             t"to delete its key, {Command(f'certmesh cert remove {name}', on=host)}"
         )
     enforcement.note_lost_certificates(ctx, view.restored_at)
-    report = enforcement.Report(ctx, revoking.get_wait_ms(wait)).finish(["proxies"])
+    reporter = enforcement.Report(ctx, wait.ms)
+    report = reporter.finish(["proxies"])
     if ctx.json:
         ctx.screen.print_json("cert-revoke-service", {**payload, "changed": changed} | report)
-    return revoking.get_exit_status(report, ["proxies"], wait)
+    return reporter.get_exit_status()

@@ -5,11 +5,13 @@ from typing import NamedTuple
 
 from broker.cli.api import site_list
 from broker.cli.context import CLIContext
-from broker.cli.node.settings_change import change_settings, print_settings_change_notes
+from broker.cli.node.settings_change import change_settings
+from broker.cli.settings_backup import back_up_settings
 from broker.common.display.proxy_configs import get_service_label
 from broker.common.errors import MeshError
 from broker.common.sentences import Command, on_host
 from broker.common.settings.probe_target import parse_tls_probe_target
+from broker.common.settings.sections import Settings
 from broker.wire.monitoring.problems import ProblemCode
 from broker.wire.reasons import Reason
 
@@ -58,29 +60,40 @@ def print_ended(ctx: CLIContext, shown: str) -> None:
 
 def update(ctx: CLIContext, old: Sequence[str], new: Sequence[str]) -> None:
     """Have the node test a site's names, which also tells the primary that it asks its list."""
-    sites = ctx.settings.check.sites
-    if added := [url for url in new if url not in sites]:
-        print_settings_change_notes(ctx, change_settings(ctx, {"check.sites": [*sites, *added]}))
+    ctx.invalidate_settings()
+    if not set(new) <= set(ctx.settings.check.sites):
+        _change(ctx, added=new)
     end(ctx, [url for url in old if url not in new])
+
+
+def _change(ctx: CLIContext, added: Sequence[str] = (), removed: Sequence[str] = ()) -> None:
+    """Edit `check.sites`, which the node rereads without a restart."""
+
+    def compute(saved: Settings) -> list[str] | None:
+        urls = dict.fromkeys((*saved.check.sites, *added))
+        return [url for url in urls if url not in removed] or None
+
+    change_settings(ctx, {"check.sites": compute}, reload=False)
+    back_up_settings(ctx.settings_file)
 
 
 def end(ctx: CLIContext, sites: list[str]) -> None:
     """Stop testing these sites. The check stays on, because a proxy may still ask it."""
+    ctx.invalidate_settings()
     if not (sites := [url for url in sites if url in ctx.settings.check.sites]):
         return
-    kept = [url for url in ctx.settings.check.sites if url not in sites]
     shown = ", ".join(url.removeprefix("tcp://") for url in sites)
     try:
-        change_settings(ctx, {"check.sites": kept or None})
+        _change(ctx, removed=sites)
     except (MeshError, OSError) as error:
         ctx.screen.warn(
             ProblemCode.SERVICE_PROBLEM,
             t"cannot stop testing {shown} ({error}); take it out of check.sites in "
-            t"{ctx.settings_file}, and run: {ctx.format_command('reload')}",
+            t"{ctx.settings_file}",
         )
         return
     print_ended(ctx, shown)
-    if not kept and ctx.settings.listen.check:
+    if not ctx.settings.check.sites and ctx.settings.listen.check:
         command = ctx.format_command("trust check --disable")
         ctx.screen.print_note(t"if no proxy asks the revocation check any more: {command}")
 

@@ -47,7 +47,7 @@ def remove(
     keep_files: bool,
     revoke: bool,
     dry_run: bool,
-    wait: Duration | None,
+    wait: Duration,
 ) -> int:
     """Stop renewing a service certificate, and undo what `cert add` set up.
 
@@ -60,7 +60,7 @@ def remove(
     Everybody is taken off its list, and its sites from `trust check` are no longer tested. A
     service with the same name on another host is never affected.
 
-    --wait requires --revoke, and works only on the primary or a standby.
+    With --revoke, the primary or a standby then waits for the online hosts to enforce it.
     """
     service = ServiceFiles.open(ctx, ctx.create_api_client(), label)
     if not is_dns_name(label):
@@ -72,8 +72,7 @@ def remove(
         error = build_revocation_error(label)
         error.marked_hint += "; then repeat this command without --revoke"
         raise error
-    if wait is not None:
-        _check_wait(ctx, service, revoke=revoke)
+    is_reported = _can_wait(ctx, service, revoke=revoke)
     existed = path_checks.exists(service.config_file)
     site = site_records.read_own(ctx.home, label)
     also = ""
@@ -89,7 +88,9 @@ def remove(
     if existed or revoke or site:
         action = "Revoke the certificates and delete" if revoke else "Delete"
         ctx.confirm(f"{action} {_name_key(service)} on this host{also}?")
-    return _carry_out(ctx, service, config, wait, revoke=revoke, keep_files=keep_files)
+    return _carry_out(
+        ctx, service, config, wait if is_reported else None, revoke=revoke, keep_files=keep_files
+    )
 
 
 def _describe_site_removal(site: site_records.SiteRecord, *, keep_files: bool) -> str:
@@ -144,13 +145,19 @@ def _has_grant(ctx: CLIContext, service: ServiceFiles) -> bool:
     return service_grants.find(ctx.create_api_client(), service.label, service.host) is not None
 
 
-def _check_wait(ctx: CLIContext, service: ServiceFiles, *, revoke: bool) -> None:
-    """Refuse a wait that could never succeed. Only key holders can read grants and reports."""
+def _can_wait(ctx: CLIContext, service: ServiceFiles, *, revoke: bool) -> bool:
+    """Only key holders can read grants and reports. Refuse a `--wait` that could never succeed."""
+    source = click.get_current_context().get_parameter_source("wait")
+    is_asked = source is not click.core.ParameterSource.DEFAULT
     if not revoke:
-        raise click.UsageError("--wait requires --revoke")
+        if is_asked:
+            raise click.UsageError("--wait requires --revoke")
+        return False
     try:
         _has_grant(ctx, service)
     except NotPrimaryError as error:
+        if not is_asked:
+            return False
         command = Command(
             f"certmesh cert revoke {service.label}@{service.host} --wait 1m", on="the primary"
         )
@@ -159,6 +166,7 @@ def _check_wait(ctx: CLIContext, service: ServiceFiles, *, revoke: bool) -> None
             "nothing was changed",
             hint=t"repeat this without --wait; to wait, first run {command}",
         ) from None
+    return True
 
 
 def _preview(ctx: CLIContext, service: ServiceFiles, also: str, *, revoke: bool) -> int:
@@ -228,7 +236,7 @@ def _carry_out(
     if wait is not None:
         report = enforcement.Report(ctx, wait.ms, has_match=revoked and not is_lost)
         payload |= report.finish(["proxies"])
-        status = Exit.ATTENTION if is_lost else revoking.get_exit_status(payload, ["proxies"], wait)
+        status = Exit.ATTENTION if is_lost else report.get_exit_status()
     if ctx.json:
         ctx.screen.print_json("cert-remove", payload)
     return status

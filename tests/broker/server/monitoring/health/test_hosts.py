@@ -30,6 +30,7 @@ from tests.support.mesh.notification_helpers import (
     list_notified_events,
     mesh_with_notifications,
 )
+from tests.support.mesh.site_reports import report_tests
 from tests.support.mesh.ssh_helpers import make_ssh_public_key, report_ssh, sign_user
 
 pytestmark = pytest.mark.long
@@ -242,7 +243,7 @@ def test_site_counts_only_after_the_checks_verdict(mesh):
 
     def judge(**report):
         if report:
-            atlas.ask(Service.RENEWAL, ReportSites(**report), Reply)
+            report_tests(atlas, **report)
         mesh.run(6_000)
         atlas.ask(Service.GATEWAY, GetCheckState(), Reply)
         (node,) = atlas.ask(Service.CONSOLE, ListCheckingNodes(), Reply).nodes
@@ -263,7 +264,7 @@ def test_host_is_verified_only_if_every_site_asks_the_check(mesh):
     atlas, sites = mesh["atlas"], ("tcp://app.lan:443", "tcp://wiki.lan:443")
     atlas.broker.paths.settings.write_text(f"[check]\nsites = {list(sites)}\n")
     for enforcing in (sites[:1], sites):
-        atlas.ask(Service.RENEWAL, ReportSites(enforcing), Reply)
+        report_tests(atlas, enforcing=enforcing, untested=sites[len(enforcing) :])
         mesh.run(6_000)
         atlas.ask(Service.GATEWAY, GetCheckState(), Reply)
         (node,) = atlas.ask(Service.CONSOLE, ListCheckingNodes(), Reply).nodes
