@@ -49,6 +49,7 @@ from broker.server.monitoring.health import (
     sites,
     theft,
     unreachable_primary,
+    url_lists,
     wrong_clock,
 )
 from broker.server.monitoring.health.finding import Finding, Notice, attach, list_notices
@@ -123,6 +124,7 @@ def collect(
         warnings.extend(iter_ocsp_warnings(health.roster.publishing, at))
         unenforced = iter_enforcement_warnings(health.roster.publishing, at)
         warnings.extend(hosts.excuse_if_often_off(health.node, p, at.now) for p in unenforced)
+        warnings.extend(url_lists.iter_problems(health, at))
         warnings.extend(root_key.iter_problems(health.authority))
         warnings.extend(shared_names.iter_warnings(health.node))
         clones = find_cloned_key_holders(health.failover, at.now_ms)
