@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from broker.cli.commands import access
 from broker.cli.commands.login import revoke
-from broker.cli.commands.person import listing
+from broker.cli.commands.person import listing, restore
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandGroup, CommandWithGlobalOptions, pass_session
 from broker.cli.revocation import enforcement, site_states
@@ -106,6 +106,7 @@ def disallow(
         "show": listing.show,
         "allow": allow,
         "disallow": disallow,
+        "restore": restore.restore,
         "assign": access.set_owner,
         "revoke": revoke.revoke,
     },
