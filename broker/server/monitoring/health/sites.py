@@ -17,9 +17,7 @@ from broker.wire.revocation.site_findings import OPENINGS
 from broker.wire.revocation.site_reports import InspectionReport, SiteFault
 
 HOSTS_MAX = 256
-_CODES = frozenset(
-    {*OPENINGS, ProblemCode.CHECK_LABEL_REUSED, ProblemCode.SITE_BROKEN, ProblemCode.SITE_RELAYED}
-)
+_CODES = frozenset({*OPENINGS, ProblemCode.SITE_BROKEN, ProblemCode.SITE_RELAYED})
 """A host cannot raise any other problem this way. That of a later release is `site.broken`."""
 
 
