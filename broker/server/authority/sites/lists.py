@@ -231,9 +231,12 @@ def _choose_ids(
     """Return what stands for each visitor. Marked certificates get the room that holders leave.
 
     A person's devices here are confirmed, with all their known certificates. A machine's entry
-    confirms those that it had when it was last put on a list.
+    confirms those that it had when it was last allowed, which putting a list back is not.
     """
-    granted_at = {entry.who: entry.grant.sequence for entry in entries}
+    granted_at: dict[Identity, int] = {}
+    for row, who in entries:
+        sequence = ledger.get_first_grant_sequence(row.grant_id) if who.holder_id else 0
+        granted_at[who] = max(sequence, granted_at.get(who, 0))
     chosen: dict[Identity, list[str]] = {}
     room = wire.HOLDERS_MAX
     for who in sorted(granted_at, key=lambda who: bool(who.holder_id)):

@@ -25,8 +25,11 @@ SITES_LISTED_MAX = 5
 
 
 def list_at_stake(ledger: Ledger, member_id: str) -> list[GuestRow]:
-    """Return an active member's services whose lists admit somebody."""
-    services = ledger.list_services_of_member(member_id)
+    """Return a member's services whose lists admit somebody, or did until it was revoked."""
+    services = (
+        *ledger.list_services_of_member(member_id),
+        *ledger.list_guests_revoked_with_member(member_id),
+    )
     return [one for one in services if _has_entries(ledger, one.guest_id)]
 
 

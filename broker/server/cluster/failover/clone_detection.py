@@ -124,6 +124,8 @@ def _describe_twins(failover: FailoverState, now_ms: Millis) -> Problem:
         return build_problem(ProblemCode.STANDBY_CLONED, text, build_action(advice=advice), host)
     text += ". This one is held, and signs nothing"
     if not answering:
+        if failover.ledger.list_site_grants():
+            text += ". Its sites' lists admit nobody while it cannot learn of removals"
         advice = f"{others} does not answer; start it, or if it is permanently gone"
     elif any(twins.has_adopted_own_bundle(failover, one.report) for one in answering):
         advice = (

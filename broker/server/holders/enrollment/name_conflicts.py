@@ -141,11 +141,13 @@ def replace_member(
     enrollment: EnrollmentState, batch: Batch, conflict: NameConflict | None
 ) -> None:
     """Revoke the member that a join replaces. Its successor is enrolled in the same batch."""
-    if conflict is None or conflict.active is None:
+    replaced = enrollment.ledger.member(conflict.member_id) if conflict else None
+    if replaced is None:
         return
-    replaced = conflict.active
     listed = lost_lists.list_at_stake(enrollment.ledger, replaced.member_id)
     lost_lists.open_reviews(batch, replaced.host, listed, replaced.host)
+    if replaced.state != "active":
+        return
     reason = "the host joined again with another key"
     fact = MemberRevoked(replaced.member_id, replaced.host, reason, "rejoined")
     record_revocation(enrollment.ledger, batch, fact, replaced.host)

@@ -22,6 +22,7 @@ _ENDED_SERVICES = f"SELECT g.service_id {_ENDED} GROUP BY 1 ORDER BY max(g.seque
 _ENDED_OF = f"""SELECT g.grant_id, s.label, m.host {_ENDED} AND {NOT_WITHDRAWN}
     AND g.person = ? AND g.holder_id = ? ORDER BY g.sequence"""
 _LAST_GRANT = "SELECT max(sequence) FROM site_grants WHERE service_id = ?"
+_FIRST_GRANT = "SELECT min(sequence) FROM site_grants WHERE grant_id = ?"
 _IS_LISTED = f"SELECT 1 {_IN_FORCE} AND g.person = ? AND g.holder_id = ? LIMIT 1"
 _WAS_LISTED = "SELECT 1 FROM site_grants WHERE person = ? LIMIT 1"
 _DEVICES = """SELECT o.person, d.label, d.guest_id FROM owners o
@@ -90,6 +91,10 @@ class SiteListQueries(Store):
     def list_last_site_grants(self, service_id: str) -> list[SiteGrantRow]:
         """Return the entries that were not withdrawn, even if the service has ended."""
         return [SiteGrantRow(*row) for row in self._fetch_all(_OF_SERVICE, (service_id,))]
+
+    def get_first_grant_sequence(self, grant_id: str) -> int:
+        """Return the row that made an entry, even if it has been put back since."""
+        return self._fetch_int(_FIRST_GRANT, (grant_id,))
 
     def get_last_grant_sequence(self, service_id: str) -> int:
         return self._fetch_int(_LAST_GRANT, (service_id,))

@@ -67,5 +67,6 @@ def test_list_waits_for_its_service_or_is_dismissed(real_mesh, certmesh):
     assert list_sites(real_mesh["atlas"]) == {}
 
 
-def test_unknown_site_is_refused(real_mesh, certmesh):
+@pytest.mark.usefixtures("real_mesh")
+def test_unknown_site_is_refused(certmesh):
     assert certmesh(*RESTORE, "fotos", "--json").body["code"] == "not_found"

@@ -13,6 +13,7 @@ from tests.support.mesh.backup_helpers import take_backup
 from tests.support.mesh.failover_helpers import stop_primary_and_await_failover
 from tests.support.mesh.notification_helpers import WEBHOOK, list_notified_events
 from tests.support.mesh.rebuilt_mesh import OLD, is_fenced, list_problems
+from tests.support.mesh.site_check import SiteCheck, sign
 from tests.support.mesh.site_lists import (
     add_service,
     add_site,
@@ -206,6 +207,29 @@ def test_second_rejoin_keeps_the_list_that_was_not_put_back(open_mesh):
     add_again(mesh, "nas", "photos")
     restore_lists(mesh["atlas"])
     assert list_sites(mesh["atlas"]) == {"photos@nas": PEOPLE}
+
+
+def test_rejoin_of_a_revoked_host_reports_its_lists(open_mesh):
+    mesh = open_mesh("nas")
+    populate(mesh, "nas")
+    mesh["atlas"].ask(Service.CONSOLE, RevokeMember("nas", "stolen", "ann"), Reply)
+    assert not list_problems(mesh["atlas"], LOST)
+    mesh.join("nas", 9, rejoin=True)
+    assert list_reviewed(mesh["atlas"]) == ["photos@nas", "wiki@nas"]
+    assert len(list_problems(mesh["atlas"], LOST)) == 1
+
+
+def test_returning_list_confirms_no_certificate_that_a_lesser_token_got_meanwhile(open_mesh):
+    mesh = open_mesh()
+    lesser = {"operator": "token:ci", "own_guests_only": True}
+    known = sign(mesh["atlas"], "kiosk", **lesser)
+    add_site(mesh, "atlas", "photos", "device:kiosk")
+    atlas = mesh.rebuild(take_backup(mesh["atlas"].broker), mesh.take_image())
+    later = sign(atlas, "kiosk", **lesser)
+    add_again(mesh, "atlas", "photos")
+    restore_lists(atlas)
+    verdicts = [SiteCheck(atlas).judge(leaf, "photos") for leaf in (known, later)]
+    assert verdicts == ["device:kiosk", "(not-permitted)"]
 
 
 def test_person_without_any_credential_stays_off(open_mesh):
