@@ -44,7 +44,13 @@ def list_sites(
             service.host.host,
             service.guest.names,
             tuple(who.name for who in admitted[service.guest.guest_id]),
-            site_checks.get_state(roster.publishing, caller, service.host, service.guest.service),
+            *site_checks.judge(
+                roster.publishing,
+                caller,
+                service.host.member_id,
+                service.guest.service,
+                service.guest.names,
+            ),
         )
         for service in services
     )
