@@ -56,7 +56,7 @@ def list_own(processes: ProcessRegistry, now_ms: Millis) -> tuple[wire.Announced
 
 
 def iter_problems(
-    node: NodeState, now: UnixSeconds, clones: Mapping[str, Sequence[str]] | None = None
+    node: NodeState, now: UnixSeconds, clones: Mapping[str, Sequence[str]]
 ) -> Iterator[Problem]:
     """On the primary, yield one problem for each name that no host of the mesh has.
 
@@ -75,7 +75,7 @@ def iter_problems(
         taken |= {one.name: (member.host, one) for one in names if one.state == "taken"}
     for name in islice(sorted(taken.keys() - held), PROBLEMS_MAX):
         host, one = taken[name]
-        addresses = (clones or {}).get(host)
+        addresses = clones.get(host)
         is_copy = addresses is not None and (one.address in addresses or not one.is_stranger)
         yield _describe_copy(host, one) if is_copy else _describe_conflict(host, one)
 
