@@ -119,7 +119,7 @@ def test_pages_with_twenty_sites_fit_and_are_accessible(net, log_in, tmp_path):
     page.goto(f"{origin}/people/anna")
     page.get_by_label("photos on nas").uncheck()
     page.get_by_role("button", name="Save sites").click()
-    expect(page.locator("#saved .tag")).to_have_text("not enforced yet")
+    expect(page.locator("#saved .tag")).to_have_text("pending")
     check_both_widths(page, tmp_path / "person")
     net.load_lists()
     expect(page.locator("#saved .tag")).to_have_text("enforced")

@@ -5,6 +5,7 @@ import re
 import pytest
 
 from broker.server.holders.revocation_publishing import site_checks
+from broker.server.holders.revocation_publishing.protection import Protection
 from broker.wire.base import Ack
 from broker.wire.certificates.guests import RevokeGuest
 from broker.wire.ids import Service
@@ -50,7 +51,7 @@ def test_boxes_change_the_lists(net, admin):
 
 def test_box_of_a_bypassed_site_is_tagged(admin, monkeypatch):
     assert "may be open" not in admin.open(ANNA)
-    monkeypatch.setattr(site_checks, "get_state", lambda *_: "bypassed")
+    monkeypatch.setattr(site_checks, "judge", lambda *_: Protection("bypassed"))
     assert re.search(r'name="sites".*may be open', admin.open(ANNA))
 
 
@@ -72,14 +73,14 @@ def test_removal_is_reported_as_the_host_catches_up(net, admin):
         return re.search(r'"tag \w+">(.*?)<', get_section(admin.open(admin.path), "saved"))[1]
 
     admin.open(ANNA, shown=PHOTOS)
-    assert get_tag() == "not enforced yet"
+    assert get_tag() == "pending"
     net.load_lists()
     assert get_tag() == "enforced"
     net.load_lists(is_asked=False)
     assert get_tag() == "list not in use"
     net.mesh["nas"].down = True
     net.mesh.run(660_000)
-    assert get_tag() == "not known"
+    assert get_tag() == "not confirmed"
     allow(net.atlas, "anna", "photos")
     assert "anna is on the list" in get_section(admin.open(admin.path), "saved")
 

@@ -271,6 +271,17 @@ def test_checked_site_has_one_record_and_one_problem(service, sites):
     assert service.report(monitor) is None
 
 
+def test_site_that_enters_check_sites_loses_its_own_fault_without_a_restart(service, sites):
+    service.add()
+    sites.default = "same_error"
+    assert service.run(ROUTINE_MS)
+    assert not service.tracker.has_news
+    service.list_in_check_sites()
+    assert service.tracker.has_news
+    assert not service.run()
+    assert not service.tracker.has_news
+
+
 def test_doctor_finds_a_checked_site_by_name_if_it_is_not_on_loopback(service, sites):
     service.list_in_check_sites()
     sites.default, sites.behaviors[CHECKED] = "unreachable", "checked"

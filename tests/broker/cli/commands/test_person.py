@@ -290,3 +290,31 @@ def test_older_primary_lists_people_and_asks_for_an_upgrade(on_standby, monkeypa
         done = on_standby(*words.split())
         assert (done.status, "anna-phone" in done.out) == (0, True)
     assert "upgrade" in on_standby("disallow", "anna", "photos", "--json").body["hint"]
+
+
+@pytest.mark.parametrize(
+    "words", ["device revoke anna-phone", "person revoke anna", "host revoke cedar"]
+)
+def test_revocation_exits_with_8_by_default_if_a_host_is_open(certmesh, check, words):
+    check.tests = ReportSites(admitting=SITES[:1])
+    check.step()
+    done = certmesh(*words.split(), "--yes", "--json")
+    assert (done.status, list_codes(done)) == (Exit.WAITING, ["check.bypassed"])
+
+
+@pytest.mark.parametrize("words", ["device revoke anna-phone --yes", "person disallow anna photos"])
+@pytest.mark.parametrize(
+    ("tests", "checks", "codes"),
+    [
+        (None, {}, ["check.unverified"]),
+        (ReportSites(untested=SITES), {}, ["check.unverified"]),
+        (ReportSites(SITES), {"unclosable": ("photos",)}, ["access.remains"]),
+        (ReportSites(SITES), {"unclosable": ("wiki",)}, []),
+    ],
+)
+def test_removal_warns_of_what_a_host_cannot_do(certmesh, check, words, tests, checks, codes):
+    check.tests = tests
+    check.checks = checks
+    check.step()
+    done = certmesh(*words.split(), "--json")
+    assert (done.status, list_codes(done)) == (Exit.OK, codes)
