@@ -13,10 +13,9 @@ from broker.server.engine.node.logic import revocations
 from broker.server.holders.revocation_publishing import proxy_checks
 from broker.server.holders.revocation_publishing.protection import Protection
 from broker.server.holders.revocation_publishing.state import PublishingState
-from broker.server.ledger.rows import MemberRow
 from broker.wire.certificates.deployments import Deployment
 from broker.wire.ids import Service
-from broker.wire.people.sites import Caveat, SiteState
+from broker.wire.people.sites import Caveat
 from broker.wire.revocation import site_lists as wire
 
 
@@ -100,10 +99,3 @@ def add_protection(publishing: PublishingState, at: Moment, entry: Deployment) -
         )
     state, caveats = judge(publishing, at, member.member_id, entry.name, names)
     return replace(entry, site_state=state, site_caveats=caveats)
-
-
-def get_state(
-    publishing: PublishingState, caller: Caller, host: MemberRow, service: str
-) -> SiteState:
-    guest = publishing.ledger.find_service(host.member_id, service)
-    return judge(publishing, caller, host.member_id, service, guest.names if guest else ()).state
