@@ -293,3 +293,13 @@ def parse_crl_fault(text: str) -> tuple[str, str, int, str] | None:
         return None
     name, address, port, phrase = found.groups("")
     return name, address, int(port), _CRL_RESULTS[phrase]
+
+
+# Commands
+
+
+def state_audience(command: str) -> str:
+    """Complete a `cert add` from release 0.7.0, in which a site without `--allow` was open."""
+    if "cert add " not in command or " --allow " in command:
+        return command
+    return re.sub(r" --backend \S+", r"\g<0> --allow everyone", command, count=1)

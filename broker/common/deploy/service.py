@@ -16,7 +16,7 @@ from broker.wire import released_wording
 from broker.wire.certificates.deployments import DeploymentReport
 from broker.wire.certificates.guests import GuestUse, KeyType
 from broker.wire.hostname import is_dns_name
-from broker.wire.hosts.replacement import NETWORKS_MAX, ServiceSetup, state_audience
+from broker.wire.hosts.replacement import NETWORKS_MAX, ServiceSetup
 from broker.wire.ids import Count, Host, Text
 from broker.wire.json_files import decode_json
 
@@ -263,7 +263,7 @@ class SavedService(NamedTuple):
         else:
             config = decode_json(raw, ServiceDescription)
             request = decode_json(raw, CommandRequest)
-        unfinished = state_audience(config.unfinished)
+        unfinished = released_wording.state_audience(config.unfinished)
         return cls(msgspec.structs.replace(config, unfinished=unfinished), request)
 
     def encode(self) -> bytes:

@@ -1,6 +1,5 @@
 """What a new machine needs in order to take a lost host's place."""
 
-import re
 from typing import Annotated, Literal
 
 import msgspec
@@ -9,6 +8,7 @@ from msgspec import Meta
 from broker.common.sentences import Command, Sentence
 from broker.wire import ids
 from broker.wire.base import Body
+from broker.wire.released_wording import state_audience
 
 REQUIRED_SITES_MAX = 16
 NETWORKS_MAX = 32
@@ -64,13 +64,6 @@ class ServiceSteps(Body, frozen=True):
     service: ids.Text
     grant: ReplacementStep
     deploy: ReplacementStep
-
-
-def state_audience(command: str) -> str:
-    """Complete a `cert add` from release 0.7.0, in which a site without `--allow` was open."""
-    if "cert add " not in command or " --allow " in command:
-        return command
-    return re.sub(r" --backend \S+", rf"\g<0> --allow {EVERYONE}", command, count=1)
 
 
 def format_step(step: ReplacementStep) -> Sentence:

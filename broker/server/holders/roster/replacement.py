@@ -8,6 +8,7 @@ saves its list first.
 
 import shlex
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import pairwise
 from typing import NamedTuple
 
 import msgspec
@@ -122,7 +123,7 @@ def _note_later_lists(steps: Iterable[ReplacementStep]) -> Iterator[ReplacementS
     """Add a note to the first step that writes an open site."""
     note = "use --allow none instead of everyone for each site that got a list after the backup"
     for step in steps:
-        if note and f" --allow {EVERYONE}" in step.command:
+        if note and ("--allow", EVERYONE) in pairwise(shlex.split(step.command)):
             yield msgspec.structs.replace(step, note="; ".join(filter(None, (note, step.note))))
             note = ""
         else:

@@ -121,9 +121,7 @@ def edit(
     affects_site = bool(needs_setup or names or removed or "is_exposed" in given)
     site = _read_site(ctx, label, given, is_affected=affects_site)
     needs_setup |= site is not None
-    has_site = bool(given.get("backend", site and site.backend))
-    if has_site and (allowed := audience.choose(ctx, label, options["allow"])):
-        given["allow"] = allowed
+    given = _add_audience(ctx, label, site, given)
     if needs_setup:
         saved = replace(
             _read_trusted(ctx, service, previous), backend="", networks=(), has_list=False
@@ -199,6 +197,17 @@ def _read_site(
             return None
     defaults.require_root(label)
     return record
+
+
+def _add_audience(
+    ctx: CLIContext, label: str, site: site_records.SiteRecord | None, given: dict[str, Any]
+) -> dict[str, Any]:
+    from broker.cli.commands.cert.services.sites import audience  # noqa: PLC0415 (as above)
+
+    has_site = bool(given.get("backend", site and site.backend))
+    if has_site and (allowed := audience.choose(ctx, label, given.get("allow", ()))):
+        return given | {"allow": allowed}
+    return given
 
 
 def _keep_site_options(

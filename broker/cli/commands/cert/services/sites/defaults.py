@@ -82,7 +82,7 @@ def keep_site(
         previous = service.read_config()
         if is_missing or previous is None or not previous.backend:
             return config, change._replace(owns_place=True)
-        if _describe_files(previous) == _describe_files(config):
+        if _get_file_options(previous) == _get_file_options(config):
             return previous, change._replace(keeps_setup=True, keeps_command=True)
     raise ConflictError(
         f"{config.label} has the site {record.file}, and this command lacks its --backend; nothing "
@@ -92,7 +92,7 @@ def keep_site(
     )
 
 
-def _describe_files(config: ServiceDescription) -> tuple[object, ...]:
+def _get_file_options(config: ServiceDescription) -> tuple[object, ...]:
     ownership = (config.place, config.user, config.group_readable)
     return (*ownership, config.key, config.pkcs12, config.dns_common_name, config.source)
 
