@@ -44,8 +44,16 @@ def is_known(api: APIClient, label: str, name: str) -> bool:
     """Return whether the primary knows a person or machine by this name."""
     with suppress(MeshError):
         answer = _post(api, label, (name,), dry_run=True)
-        return _normalize(name) in {visitor.name.lower() for visitor in answer.visitors}
+        return bool(answer.addable or answer.withdrawn) or not list_missing(answer.visitors, [name])
     return False
+
+
+def classify(api: APIClient, label: str, missing: Sequence[str]) -> wire.SiteListStarted:
+    """Ask why a list lacks these names. Without an answer, none of them is `addable`."""
+    with suppress(MeshError):
+        if missing:
+            return _post(api, label, missing, dry_run=True)
+    return wire.SiteListStarted((), is_new=False)
 
 
 def fetch_existing(api: APIClient, label: str) -> Visitors | None:
@@ -87,8 +95,7 @@ def _describe_visitor(visitor: wire.Visitor) -> str:
 
 def iter_advice(site: str, visitors: Visitors | None, asked: Sequence[str]) -> Iterator[Wording]:
     """Yield what to run on the primary for those whom the site does not admit."""
-    listed = {visitor.name.lower() for visitor in visitors or ()}
-    missing = [name for name in asked if name != NOBODY and _normalize(name) not in listed]
+    missing = list_missing(visitors or (), asked)
     for name in missing:
         command = Command(f"certmesh person allow {shlex.join((name, site))}")
         yield Sentence(
@@ -107,22 +114,23 @@ def iter_advice(site: str, visitors: Visitors | None, asked: Sequence[str]) -> I
             yield Sentence(t"{device} is refused until its owner is confirmed; {_run(command)}")
 
 
-def differs(visitors: Visitors | None, asked: Sequence[str]) -> bool:
-    """Return whether a list is known to have other names than those in `--allow`."""
-    if visitors is None or not asked or NOBODY in asked:
-        return False
-    return {visitor.name.lower() for visitor in visitors} != set(map(_normalize, asked))
+def list_missing(visitors: Visitors, asked: Sequence[str]) -> tuple[str, ...]:
+    listed = {visitor.name.lower() for visitor in visitors}
+    return tuple(name for name in asked if name != NOBODY and _normalize(name) not in listed)
 
 
-def iter_surplus_advice(
-    site: str, visitors: Visitors | None, asked: Sequence[str]
-) -> Iterator[Wording]:
-    for visitor in visitors or ():
-        if visitor.name.lower() not in map(_normalize, asked):
-            command = Command(f"certmesh person disallow {shlex.join((visitor.name, site))}")
-            yield Sentence(
-                t"{visitor.name} is admitted by the service's earlier list; {_run(command)}"
-            )
+def list_surplus(visitors: Visitors, asked: Sequence[str]) -> tuple[str, ...]:
+    """Return those whom `--allow` does not name. `none` says nothing about an existing list."""
+    if not asked or NOBODY in asked:
+        return ()
+    wanted = set(map(_normalize, asked))
+    return tuple(visitor.name for visitor in visitors if visitor.name.lower() not in wanted)
+
+
+def iter_surplus_advice(site: str, surplus: Sequence[str]) -> Iterator[Wording]:
+    for name in surplus:
+        command = Command(f"certmesh person disallow {shlex.join((name, site))}")
+        yield Sentence(t"{name} is still admitted; to end that, {_run(command)}")
 
 
 def _normalize(name: str) -> str:

@@ -19,6 +19,10 @@ case $host.$2 in
     new.invite) mkdir asked && exit 4; echo '{"changed": true, "invite": "cm1:own"}'; exit ;;
     new.join) cat >joined ;;
     new.hook | new.cert | new.config) for last; do :; done; echo "$last" >>commands ;;
+    surplus*.cert) echo '{"changed": false, "site": {"surplus": ["ben"]}}'; exit 3 ;;
+    missing.cert) echo '{"changed": false, "site": {"surplus": [], "missing": ["ben"]}}'; exit 3 ;;
+    unknown.cert) echo '{"changed": false, "site": {"surplus": null}}'; exit ;;
+    plain.cert) echo '{"changed": false, "site": null}'; exit ;;
     *.ssh) echo "$@" >>ssh ;;
     revoked.status) echo '{"node": {"put_out": "it was stolen"}}'; exit 3 ;;
     clone.status | renamed.status) echo '{"node": {"host": "web"}}'; exit ;;
@@ -137,3 +141,14 @@ def test_each_host_gets_the_one_package_for_its_platform(tmp_path: Path) -> None
     assert "chose own.deb" in found["file"]
     assert "32-bit" in found["old_pi"]
     assert ("has 2" in found["two"], "has 0" in found["missing"]) == (True, True)
+
+
+def test_only_a_person_whom_the_inventory_does_not_name_fails_the_role(tmp_path: Path) -> None:
+    site = {"name": "wiki", "names": ["wiki.lan"], "options": ["--allow", "anna"]}
+    hosts = {
+        one: {"certmesh_services": [site]} for one in ("surplus", "missing", "unknown", "plain")
+    }
+    hosts["surplus_meant"] = {"certmesh_services": [site | {"external_list": True}]}
+    errors = play(tmp_path, hosts)
+    assert list(errors) == ["surplus"]
+    assert "still admits ben" in errors["surplus"]

@@ -32,7 +32,8 @@ class SiteResult(NamedTuple):
         has_list: It was seen to refuse a client without a certificate.
         visitors: Who is on its list, or None if that is not known.
         advice: What to do for those whom it does not admit.
-        has_other_list: The command has guarded it, but its list is not the one in `--allow`.
+        surplus: Those on its list whom `--allow` does not name.
+        missing: The names in `--allow` that its list lacks.
         is_avoidable: The command has guarded it, but the proxy has a way around its list.
     """
 
@@ -47,8 +48,13 @@ class SiteResult(NamedTuple):
     has_list: bool = False
     visitors: tuple[Visitor, ...] | None = None
     advice: tuple[Wording, ...] = ()
-    has_other_list: bool = False
+    surplus: tuple[str, ...] = ()
+    missing: tuple[str, ...] = ()
     is_avoidable: bool = False
+
+    @property
+    def has_other_list(self) -> bool:
+        return bool(self.surplus or self.missing)
 
 
 class ServiceChange(NamedTuple):

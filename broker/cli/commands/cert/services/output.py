@@ -18,6 +18,7 @@ from broker.common.display.name_resolution import NameResolution
 from broker.common.runtime.exit_codes import Exit
 from broker.common.sentences import Sentence, Wording
 from broker.common.settings.probe_target import choose_server_name, parse_tls_probe_target
+from broker.common.text import abbreviate_list
 from broker.wire.certificates.deployments import DeploymentReport
 from broker.wire.hostname import is_dns_name
 from broker.wire.monitoring.problems import ProblemCode
@@ -106,7 +107,21 @@ def print_site(
 
 def describe_site(site: changes.SiteResult) -> dict[str, object]:
     fields = {"urls": site.urls, "proxy": site.proxy, "backend": site.backend, "file": site.file}
-    return {**fields, "has_list": site.has_list, "admitted": site_list.list_names(site.visitors)}
+    is_unknown = site.has_list and site.visitors is None
+    return {
+        **fields,
+        "has_list": site.has_list,
+        "admitted": site_list.list_names(site.visitors),
+        "surplus": None if is_unknown else site.surplus,
+        "missing": None if is_unknown else site.missing,
+    }
+
+
+def _describe_difference(site: changes.SiteResult) -> str:
+    parts = [f"also has {abbreviate_list(site.surplus)}"] if site.surplus else []
+    if site.missing:
+        parts.append(f"lacks {abbreviate_list(site.missing)}")
+    return f"--allow does not change an existing list, which {' and '.join(parts)}"
 
 
 def print_site_problems(
@@ -117,6 +132,8 @@ def print_site_problems(
     The site is right even if its application is stopped, so that is only a warning.
     """
     sys.stdout.flush()
+    if site.has_other_list:
+        ctx.screen.warn(ProblemCode.SERVICE_PROBLEM, _describe_difference(site), service.label)
     for advice in site.advice:
         ctx.screen.print_note(advice)
     problem = "" if report.is_backend_down else read_commands(report.detail)

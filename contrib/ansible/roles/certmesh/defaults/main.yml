@@ -37,6 +37,9 @@ certmesh_hooks: []
 # Services with their own certificate. A name must be unique in the mesh. `options` are those of `certmesh cert add`.
 #   - {name: wiki, names: [wiki.lan], options: [--for, nginx]}
 # Add `share: true` for a name that a service on another host has, or for a key holder's own name.
+# A site needs --allow, which sets only its first list:
+#   - {name: photos, names: [photos.lan], options: [--backend, "2283", --allow, "anna,ben", --yes]}
+# The role fails if the site admits anybody else. Add `external_list: true` if you keep the list with `certmesh person allow`.
 certmesh_services: []
 
 # Whether to install an SSH host certificate, and the roles that may log in to each account, such as {root: [ops]}.

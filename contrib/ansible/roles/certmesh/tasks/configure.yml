@@ -53,6 +53,20 @@
   failed_when: certmesh_result.rc not in [0, certmesh_attention]
   changed_when: *changed
 
+# `cert add` sets only a site's first list, so somebody who was deleted from --allow still gets in.
+- name: Report the people whom a site admits but its options do not name
+  ansible.builtin.fail:
+    msg: >-
+      {{ item.item.name }} still admits {{ certmesh_surplus | join(', ') }}, whom its --allow does not name.
+      On the primary, run `certmesh person disallow NAME {{ item.item.name }}@{{ certmesh_node_name }}`.
+      If you keep this list with `certmesh person allow`, give the service `external_list: true`.
+  loop: "{{ certmesh_result.results | default([]) | selectattr('stdout', 'defined') | selectattr('stdout') | list }}"
+  loop_control:
+    label: "{{ item.item.name }}"
+  vars:
+    certmesh_surplus: "{{ ((item.stdout | from_json).get('site') or {}).get('surplus') or [] }}"
+  when: certmesh_surplus | length > 0 and not item.item.external_list | default(false) | bool
+
 # The first run restarts the node, and the other hosts need the primary to sign, so the primary goes first.
 - name: Enable SSH certificates on the primary
   ansible.builtin.command: &ssh

@@ -19,7 +19,7 @@
           {% set where = 'entry ' ~ loop.index ~ ' of ' ~ name %}
           {% if entry is not mapping or 'name' not in entry or required not in entry
                 or entry | list | difference(['name', required] + optional) %}
-            The keys in {{ where }} must be name and {{ required }}, and optionally {{ optional | join(' and ') }}.
+            The keys in {{ where }} must be name and {{ required }}, and optionally {{ optional | join(', ') }}.
           {% else %}
             {{ check_list('`' ~ required ~ '` in ' ~ where, entry[required]) }}
             {{ check_list('`options` in ' ~ where, entry.options | default([])) }}
@@ -40,7 +40,7 @@
       {{ check_list('certmesh_names', certmesh_names) }}
       {{ check_list('certmesh_init_options', certmesh_init_options) }}
       {{ check_entries('certmesh_hooks', certmesh_hooks, 'command', ['options']) }}
-      {{ check_entries('certmesh_services', certmesh_services, 'names', ['options', 'share']) }}
+      {{ check_entries('certmesh_services', certmesh_services, 'names', ['options', 'share', 'external_list']) }}
 
       {% if certmesh_settings is not mapping %}
         certmesh_settings must map settings to values.

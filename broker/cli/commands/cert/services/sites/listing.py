@@ -5,6 +5,7 @@ from broker.cli.commands.cert.services import protected_sites
 from broker.cli.commands.cert.services.changes import SiteResult
 from broker.cli.commands.cert.services.sites.planning import Admission, Plan
 from broker.cli.context import CLIContext
+from broker.common.deploy.add_command import NOBODY
 
 
 def end_list(ctx: CLIContext, plan: Plan, admission: Admission, host: str) -> None:
@@ -19,11 +20,23 @@ def add_list(
     """Add to a result whom the site admits now, and the advice for those whom it does not."""
     if not plan.new.check:
         return site
-    visitors = site_list.fetch(ctx.create_api_client(), plan.new.label)
-    asked = () if plan.starts_list and visitors is None else allowed
-    name = f"{plan.new.label}@{host}"
-    advice = list(site_list.iter_advice(name, visitors, asked))
-    if plan.starts_list and site_list.differs(visitors, asked):
-        advice += site_list.iter_surplus_advice(name, visitors, asked)
-        site = site._replace(has_other_list=True)
-    return site._replace(has_list=True, visitors=visitors, advice=tuple(advice))
+    api = ctx.create_api_client()
+    label = plan.new.label
+    visitors = site_list.fetch(api, label)
+    site = site._replace(has_list=True, visitors=visitors)
+    if visitors is None:
+        if set(allowed) - {NOBODY} and not plan.starts_list:
+            remark = "the list stays as it is, and the primary cannot compare it with --allow now"
+            site = site._replace(remarks=(*site.remarks, remark))
+        return site
+    surplus = site_list.list_surplus(visitors, allowed)
+    missing = site_list.list_missing(visitors, allowed)
+    answer = site_list.classify(api, label, missing)
+    name = f"{label}@{host}"
+    advised = [one for one in allowed if one not in missing or one in answer.addable]
+    advice = (
+        *site_list.iter_surplus_advice(name, surplus),
+        *(f"{one} was taken off, so remove that name from --allow" for one in answer.withdrawn),
+        *site_list.iter_advice(name, visitors, advised),
+    )
+    return site._replace(advice=advice, surplus=surplus, missing=missing)
