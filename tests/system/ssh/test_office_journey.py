@@ -124,7 +124,7 @@ def renew_service(net, page, directory):
     page.get_by_role("button", name="Renew now").click()
     eventually(lambda: read_leaf() != before, WAIT_S)
     expect(page.locator("#renewal")).to_contain_text("birch has renewed it")
-    expect(page.locator("#protection")).to_contain_text("protected, verified", timeout=180_000)
+    expect(page.locator("#protection")).to_contain_text("refuses revoked clients", timeout=180_000)
     chromium.check_appearance(page, directory / "service")
 
 
