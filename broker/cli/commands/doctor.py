@@ -3,7 +3,6 @@
 import click
 
 from broker.cli.commands.cert.services import source_use
-from broker.cli.commands.cert.services.sites import guard, stale_addresses
 from broker.cli.context import CLIContext
 from broker.cli.doctor import health, revocation
 from broker.cli.doctor.context import DoctorContext
@@ -49,14 +48,10 @@ def doctor(ctx: CLIContext, *, fix: bool, skipped: tuple[str, ...]) -> int:
     """
     if not path_checks.is_dir(ctx.home) or not any(ctx.home.iterdir()):
         raise NoMeshError(f"no certmesh node found in {ctx.home}", hint=ctx.suggest_node())
-    doctor_ctx = DoctorContext(
-        ctx, source_use.find_direct_use, stale_addresses.find, guard.find_bypasses
-    )
+    doctor_ctx = DoctorContext(ctx, source_use.find_direct_use)
     fixed = _apply_fixes(doctor_ctx, skipped) if fix else []
     if fixed:
-        doctor_ctx = DoctorContext(
-            ctx, source_use.find_direct_use, stale_addresses.find, guard.find_bypasses
-        )
+        doctor_ctx = DoctorContext(ctx, source_use.find_direct_use)
     findings = []
     for finding in run_checks(doctor_ctx, skipped):
         findings.append(finding)

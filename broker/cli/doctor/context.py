@@ -5,7 +5,7 @@ once the broker fails to respond, later checks do not wait for it again.
 """
 
 import contextlib
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from functools import cached_property
 from pathlib import Path
 
@@ -18,7 +18,6 @@ from broker.cli.settings_backup import load_valid_part_of_settings
 from broker.common.clock import wall_clock_s
 from broker.common.deploy.service import ServiceDescription
 from broker.common.errors import MeshError, SettingsError, UnavailableError
-from broker.common.proxy.site_records import Bypass, SiteRecord
 from broker.common.runtime.paths import Paths, resolve_node_paths
 from broker.common.sentences import Sentence
 from broker.common.settings.loading import load_settings
@@ -38,21 +37,15 @@ class DoctorContext:
     Args:
         find_source_use: Describes where a service's server reads its source, or returns "". The
             commands supply it, because they have the presets that know each server's configuration.
-        find_stale_sites: Returns the sites of a site's nginx that listen on an outdated address.
-        find_bypasses: Returns the ways around a site's list.
     """
 
     def __init__(
         self,
         ctx: CLIContext,
         find_source_use: Callable[[ServiceDescription], str] = lambda _: "",
-        find_stale_sites: Callable[[SiteRecord], Collection[SiteRecord]] = lambda _: (),
-        find_bypasses: Callable[[SiteRecord], list[Bypass]] = lambda _: [],
     ) -> None:
         self.cli = ctx
         self.find_source_use = find_source_use
-        self.find_stale_sites = find_stale_sites
-        self.find_bypasses = find_bypasses
         self.now = wall_clock_s()
         self.settled_checks: set[str] = set()
         """The checks that were skipped or have reported a problem."""

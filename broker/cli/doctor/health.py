@@ -10,6 +10,7 @@ from broker.common.sentences import Command
 from broker.wire import released_wording
 from broker.wire.monitoring.problems import HealthProblem, ProblemCode, build_action
 from broker.wire.monitoring.sharing import NAME_OMITS_STANDBY
+from broker.wire.revocation.site_findings import OPENINGS
 
 NAME = "health"
 _DOCTOR = Command("certmesh doctor")
@@ -32,6 +33,7 @@ CHECK_BY_CODE: dict[str, str] = {
 }
 """The problems that belong to another check."""
 SITE_CODES = frozenset({ProblemCode.CHECK_BYPASSED, ProblemCode.CHECK_UNVERIFIED})
+INSPECTION_CODES = OPENINGS | {ProblemCode.SITE_BROKEN, ProblemCode.SITE_RELAYED}
 
 
 def list_problems(node: DoctorContext) -> tuple[HealthProblem, ...]:
@@ -70,6 +72,8 @@ def _find_check(node: DoctorContext, problem: HealthProblem) -> str | None:
     if problem.code in SITE_CODES and problem.subject in node.disputed_sites:
         return "revocation"
     host = node.status.node.host
+    if problem.code in INSPECTION_CODES and problem.subject.rpartition("@")[2] == host:
+        return "sites"
     if problem.code == ProblemCode.MEMBER_RENEWAL_OVERDUE and problem.subject == host:
         return "certificate"
     if problem.code == ProblemCode.STANDBY_INCOMPLETE and _lacks_dns_record(problem):

@@ -9,6 +9,7 @@ import msgspec
 
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
+from broker.cli.node import site_findings
 from broker.cli.node.certificates import fetch_chain, parse_peer_leaf, read_leaf_summary
 from broker.cli.node.privileges import ACCOUNT, run_as_root_if_started_as_root
 from broker.cli.node.timer import read_sync_timer_interval_s
@@ -138,76 +139,25 @@ def check_sources(node: DoctorContext) -> Iterator[Finding]:
 
 
 def check_sites(node: DoctorContext) -> Iterator[Finding]:
-    """Report a change to a proxy's site that was killed, and a site that is not complete."""
-    configs = {config.label: config for config in _read_configs(node)}
-    findings = []
+    """Inspect the sites now, as the node does every few minutes. That takes root."""
+    from broker.common.proxy import inspection  # noqa: PLC0415 (most hosts have no site)
+
+    home = node.cli.home
+    has_records = any(record.home == str(home) for record in site_records.list_all())
+    if not (has_records or node.settings.check.sites):
+        return
+    configs = _read_configs(node)
     with run_as_root_if_started_as_root() as is_root:
-        records = [one for one in site_records.list_all() if one.home == str(node.cli.home)]
-        if is_root and records:
-            with site_records.lock(blocking=False) as is_idle:
-                records = records if is_idle else []
-                findings = _check_addresses(node, [one for one in records if one.label in configs])
-                findings += _check_bypasses(node, records)
-    yield from findings
-    for site in records:
-        yield from _check_site(node, site, configs.get(site.label))
-
-
-def _check_site(
-    node: DoctorContext, site: site_records.SiteRecord, config: ServiceDescription | None
-) -> Iterator[Finding]:
-    hint = with_sudo(node.format_command(site.trial.command if site.trial else site.command))
-    if site.trial:
-        yield Finding("sites", "fail", f"a change to {site.file} was interrupted", hint)
-    elif config is None:
-        if site.is_live:
-            remove = node.format_command(f"cert remove {site.label}")
-            detail = f"nothing renews the certificate of {site.file}"
-            yield Finding(
-                "sites", "warn", detail, Sentence(t"{hint}; or to end it: {with_sudo(remove)}")
-            )
-    elif config.unfinished and node.status:
-        return  # the check of the deployments reports it, unless the command is still running
-    elif site.text and not site.is_live:
-        edit = node.format_command(f"cert edit {site.label}")
-        yield Finding("sites", "fail", f"{site.file} is missing", with_sudo(edit))
-    elif not site.text or config.backend != site.backend:
-        detail = f"the command that sets up the site of {site.label} has not finished"
-        yield Finding("sites", "warn", detail, hint)
-    elif site.check:
-        yield from _check_guard(node, site)
-
-
-def _check_guard(node: DoctorContext, site: site_records.SiteRecord) -> Iterator[Finding]:
-    hint = with_sudo(node.format_command(f"cert edit {site.label}"))
-    if not site.reaches_check(node.settings.listen.check):
-        detail = f"{site.label} admits nobody, because the check is not at {site.check}"
-        yield Finding("sites", "fail", detail, hint)
-    elif not set(site.tested) <= set(node.settings.check.sites):
-        yield Finding("sites", "warn", f"nothing tests that {site.label} asks for its list", hint)
-
-
-def _check_bypasses(node: DoctorContext, sites: list[site_records.SiteRecord]) -> Iterator[Finding]:
-    for site in sites:
-        for bypass in node.find_bypasses(site) if site.check and site.is_live else ():
-            yield Finding(
-                "sites", "fail" if bypass.is_fault else "warn", bypass.detail, bypass.hint
-            )
-
-
-def _check_addresses(node: DoctorContext, sites: list[site_records.SiteRecord]) -> list[Finding]:
-    """Return one finding for each nginx, because one command corrects all its sites."""
-    findings = []
-    for site in {one.container: one for one in sites if one.proxy == "nginx" and one.text}.values():
-        if stale := node.find_stale_sites(site):
-            detail = (
-                "your own nginx sites listen at other addresses than "
-                f"{', '.join(one.file for one in stale)}, so nginx may misdirect clients or fail "
-                "to start"
-            )
-            edit = node.format_command(f"cert edit {site.label}")
-            findings.append(Finding("sites", "fail", detail, with_sudo(edit)))
-    return findings
+        result = inspection.inspect_host(home) if is_root else None
+    if result is None:
+        reason = "a command is changing them" if is_root else "only root can read the proxies"
+        yield Finding("sites", "skip", f"the sites were not inspected, because {reason}")
+        return
+    for finding in inspection.conclude(result, home, configs, node.settings).findings:
+        state: State = "warn" if finding.code == ProblemCode.SITE_RELAYED else "fail"
+        yield Finding(
+            "sites", state, finding.detail, site_findings.format_remedy(node.cli, finding)
+        )
 
 
 def check_units(node: DoctorContext) -> Iterator[Finding]:

@@ -9,6 +9,7 @@ import os
 import re
 import select
 import shlex
+from collections.abc import Sequence
 from datetime import datetime
 from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
@@ -105,6 +106,8 @@ class Attachment(msgspec.Struct, frozen=True, rename="pascal"):
     """A container's link to one network. An internal network has no gateway."""
 
     gateway: str = ""
+    address: str = msgspec.field(default="", name="IPAddress")
+    aliases: list[str] | None = None
 
 
 class Network(msgspec.Struct, frozen=True, rename="pascal"):
@@ -478,6 +481,10 @@ def _parse_gateway(text: str) -> str:
 def read_archive(engine: str, container: Container, path: str) -> bytes:
     """Return a file as a tar archive. The container may be stopped, and nothing runs in it."""
     return _run(engine, INSPECT_MS, "cp", f"{container.id}:{path}", "-")
+
+
+def run_inside(engine: str, container: Container, command: Sequence[str]) -> bytes:
+    return _run(engine, INSPECT_MS, "exec", container.id, *command)
 
 
 def list_network_users(engine: str, container: Container) -> list[Container]:

@@ -14,7 +14,12 @@ def list_addresses(port: int, pid: int = 0) -> list[IPv4Address | IPv6Address]:
 
     With `pid`, look in the network namespace of that process.
     """
-    found = []
+    return list_by_port(pid).get(port, [])
+
+
+def list_by_port(pid: int = 0) -> dict[int, list[IPv4Address | IPv6Address]]:
+    """Return what `list_addresses` would, for every port that has a listener."""
+    found: dict[int, list[IPv4Address | IPv6Address]] = {}
     for table in (Path(f"/proc/{pid}/net", one.name) for one in _TABLES) if pid else _TABLES:
         with contextlib.suppress(OSError), table.open(encoding="ascii") as lines:
             next(lines, "")
@@ -23,9 +28,10 @@ def list_addresses(port: int, pid: int = 0) -> list[IPv4Address | IPv6Address]:
                 if state != _LISTEN:
                     break  # Linux lists the listeners first, and there may be many connections
                 digits, _, local_port = local.partition(":")
-                if int(local_port, 16) == port:
-                    found.append(_parse_address(digits))
-    return sorted(found, key=lambda address: (address.version, address.packed))
+                found.setdefault(int(local_port, 16), []).append(_parse_address(digits))
+    for bound in found.values():
+        bound.sort(key=lambda address: (address.version, address.packed))
+    return found
 
 
 def choose_address(port: int, usual: str) -> str:

@@ -7,14 +7,12 @@ then prints the certificate settings instead of a whole sample.
 import glob
 import re
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
 from itertools import count
 from pathlib import Path
 from typing import NamedTuple
 
 from broker.common import path_checks
 from broker.common.host import listeners
-from broker.common.settings.advertised_addresses import join_host_port
 
 FILES_MAX = 2_000
 FILE_BYTES_MAX = 4 << 20
@@ -80,29 +78,3 @@ def build_name_pattern(names: Sequence[str]) -> str:
 
 def find_free_port() -> int:
     return next(port for port in count(OTHER_PORT) if not listeners.list_addresses(port))
-
-
-def is_taken_from_nginx(config_file: Path, port: int) -> bool:
-    """Return whether another program has the port, so that nginx could not start with it."""
-    try:
-        files = read(config_file)
-    except OSError:
-        return False
-    is_configured = locate(files, rf"""\blisten\s+["']?(\S*:)?{port}\b""")
-    return not is_configured and bool(listeners.list_addresses(port))
-
-
-def list_nginx_endpoints(config_file: Path, port: int) -> list[str]:
-    """Return the first argument of each `listen` line that a new nginx site on this port needs.
-
-    nginx ignores `listen 443` at an address that another site names. Its sockets do not show such
-    an address beside the wildcard, so they count only if the configuration has no answer.
-    """
-    found: list[str] = []
-    pattern = rf"""\blisten\s+["']?((?:[\w.*-]+:|\[[\w:.]+\]:)?{port})(?=[\s;"'])"""
-    with suppress(OSError):
-        for file in read(config_file):
-            found += re.findall(pattern, file.text)
-    found = found or [join_host_port(str(one), port) for one in listeners.list_addresses(port)]
-    endpoints = {one.removeprefix("0.0.0.0:").removeprefix("*:") for one in found}
-    return sorted(endpoints) or [str(port)]

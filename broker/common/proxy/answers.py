@@ -1,9 +1,10 @@
 """Ask a proxy what its sites answer, and compare that before and after a change."""
 
+import functools
 import http.client
 import socket
 import ssl
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import closing, suppress
 from http import HTTPStatus
 from ipaddress import IPv4Address
@@ -23,6 +24,7 @@ from broker.wire.revocation.checks import CLIENT_HEADER, VERDICT_HEADER
 TIMEOUT_S = 3.0
 ADDRESSES_MAX = 6
 IPV6 = 6
+CERTIFICATES_MAX = 1024
 UNKNOWN_NAME = "certmesh-check.invalid"
 
 
@@ -141,15 +143,9 @@ def list_differences(
     }
 
 
-def find_relay(proxy: Proxy, name: str) -> IPv4Address | None:
-    """Return the one address that a container's proxy sees for all clients, if that is evident.
-
-    Docker relays loopback and IPv6 even where it leaves the LAN's IPv4 clients their addresses.
-    """
-    if not proxy.has_own_network:
-        return None
-    route = Route(name, proxy.find_public_port(), is_tls=True)
-    own = [address for address in addresses.detect_addresses() if ":" not in address]
+def find_relay(name: str, port: int, own: Sequence[str]) -> IPv4Address | None:
+    """Return the one address that a site sees for clients at `own`, if that is evident."""
+    route = Route(name, port, is_tls=True)
     relays = (_ask(Question(address, route, STATUS_PATH)).relay for address in own[:ADDRESSES_MAX])
     return next(filter(None, relays), None)
 
@@ -163,6 +159,7 @@ def _read_relay(seen: str, source: tuple[str, int]) -> IPv4Address | None:
     return None
 
 
+@functools.lru_cache(CERTIFICATES_MAX)
 def describe_certificate(der: bytes) -> str:
     from cryptography import x509  # noqa: PLC0415 (slow import)
 
@@ -176,6 +173,14 @@ def describe_certificate(der: bytes) -> str:
         return "an unreadable subject"
 
 
+@functools.cache
+def _create_context() -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    return context
+
+
 def _ask(question: Question) -> Answer:
     """Send no credentials and verify nothing, because only the answer's outline is compared."""
     name, port, is_tls = question.route
@@ -186,10 +191,8 @@ def _ask(question: Question) -> Answer:
             source = connection.sock.getsockname()
             answer = Answer(is_open=True)
             if is_tls:
-                context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-                context.check_hostname = False
-                context.verify_mode = ssl.CERT_NONE
-                connection.sock = context.wrap_socket(connection.sock, server_hostname=name or None)
+                wrap = _create_context().wrap_socket
+                connection.sock = wrap(connection.sock, server_hostname=name or None)
                 der = connection.sock.getpeercert(binary_form=True) or b""
                 answer = answer._replace(certificate=describe_certificate(der))
             with suppress(ConnectionError, ssl.SSLError, http.client.HTTPException):

@@ -4,31 +4,46 @@ import http.client
 import json
 import re
 import socket
-from collections.abc import Iterator
-from contextlib import closing
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import closing, suppress
+from dataclasses import replace
 from fnmatch import fnmatchcase
+from functools import cached_property
 from pathlib import Path
 from typing import Any, override
 
 from broker.common import path_checks
 from broker.common.errors import ConflictError
-from broker.common.proxy import templates
+from broker.common.proxy import caddy_routes, site_records, templates
+from broker.common.proxy.caddy_routes import list_hosts
+from broker.common.proxy.caddy_template import CaddyTemplate
 from broker.common.proxy.configuration import Configuration, Forwarder, Route
-from broker.common.proxy.process import Proxy
+from broker.common.proxy.process import Proxy, ProxyError
 from broker.common.proxy.site_records import Trial
 from broker.common.proxy.templates import HTTP_PORT, HTTPS_PORT, Site
 from broker.common.settings.advertised_addresses import split_host_and_port
 from broker.common.settings.validation import is_loopback
+from broker.common.text import abbreviate_list
 from broker.wire.hostname import is_dns_name
 
 ADMIN_ADDRESS = "localhost:2019"
 ADMIN_TIMEOUT_S = 10
 CONFIG_BYTES_MAX = 16 << 20
 _ADAPTER = ("--adapter", "caddyfile")
+DIAL_FIX_VERSION = (2, 11, 5)
+_STRICT_SNI_HINT = (
+    "choose in the global options of {file}, run {reload}, and repeat this command. With "
+    "`servers {{ strict_sni_host insecure_off }}`, on three lines, they answer as now. That is "
+    "safe for certmesh's sites, but not if one of yours will rely on client_auth. With "
+    "`strict_sni_host on`, they answer 421 to a request by IP address, to a tunnel that sends "
+    "another TLS name, and in Caddy 2.6 to HTTP/3"
+)
 _BY_HAND = "omit --backend, and write the site yourself"
 
 
 class Caddy(Configuration):
+    include_place = "its Caddyfile"
+
     def __init__(self, proxy: Proxy) -> None:
         super().__init__(proxy)
         words = proxy.reload_command
@@ -43,6 +58,11 @@ class Caddy(Configuration):
         if self.proxy.container:
             return self.proxy.shared_directory / "sites"
         return self._main.parent / "certmesh.d"
+
+    @staticmethod
+    @override
+    def describe_reload_cost() -> str:
+        return ", which closes its open WebSockets"
 
     @override
     def choose_file(self, label: str) -> Path:
@@ -59,7 +79,7 @@ class Caddy(Configuration):
     def list_routes(self) -> set[Route]:
         routes = set()
         for server in self._servers:
-            examples = (host.replace("*", "certmesh-check") for host in _list_hosts(server))
+            examples = (host.replace("*", "certmesh-check") for host in list_hosts(server))
             names = list(filter(is_dns_name, examples))
             for _, port in _list_listens(server):
                 is_tls = port == HTTPS_PORT or "tls_connection_policies" in server
@@ -68,22 +88,38 @@ class Caddy(Configuration):
                 if is_tls:  # its automatic redirect
                     routes |= {Route(name, HTTP_PORT, is_tls=False) for name in names}
                 # Where no site matches, Caddy's empty page becomes a redirect with the first TLS.
-                if is_tls or not all(any(_list_hosts(one)) for one in server.get("routes", ())):
+                if is_tls or not all(any(list_hosts(one)) for one in server.get("routes", ())):
                     routes.add(Route("", port, is_tls))
         return routes
 
     @override
     def list_forwarders(self) -> Iterator[Forwarder]:
         for server in self._servers:
+            listens = server.get("listen", ())
             local = [host for host, _ in _list_listens(server) if host and is_loopback(host)]
-            if len(local) == len(server.get("listen", ())):
+            unnamed = Forwarder(
+                f"the site on {', '.join(listens)}", (), is_local=len(local) == len(listens)
+            )
+            yield from caddy_routes.list_forwarders(server.get("routes", ()), unnamed)
+
+    @override
+    def require_harmless_guard(self, names: Collection[str], port: int) -> None:
+        """The sites that certmesh wrote do not count, because they work in either mode."""
+        own = {*names, *(name for record in site_records.list_all() for name in record.names)}
+        for server in self._servers:
+            policies = server.get("tls_connection_policies", ())
+            is_strict = any("client_authentication" in policy for policy in policies)
+            ports = {at for _, at in _list_listens(server)}
+            if port not in ports or is_strict or "strict_sni_host" in server:
                 continue
-            unnamed = f"the site on {', '.join(server.get('listen', ()))}"
-            for route in server.get("routes", ()):
-                text = json.dumps(route)
-                backends = tuple(re.findall(r'"dial": "(?:tcp[46]?/)?([^"]+)"', text))
-                name = next(_list_hosts(route), unnamed)
-                yield Forwarder(name, backends, templates.read_lists(text))
+            sites = (set(list_hosts(route)) or {f":{port}"} for route in server.get("routes", ()))
+            if others := sorted(set().union(*sites) - own):
+                raise ConflictError(
+                    f"a site that asks for client certificates turns on strict SNI for the others "
+                    f"on port {port} of {self.proxy.title} ({abbreviate_list(others)}); nothing "
+                    "was changed",
+                    hint=_STRICT_SNI_HINT.format(file=self._main, reload=self.proxy.reload_hint),
+                )
 
     @override
     def mentions(self, text: str) -> bool:
@@ -129,7 +165,7 @@ class Caddy(Configuration):
     @override
     def plan(self, site: Site, file: Path, own_names: tuple[str, ...]) -> Trial:
         # Caddy accepts a second site for a name, and that may answer without the first's password.
-        hosts = [host for server in self._servers for host in _list_hosts(server)]
+        hosts = [host for server in self._servers for host in list_hosts(server)]
         line = self.find_missing_include()
         for name in set(site.names) - set(() if line else own_names):
             if any(
@@ -139,22 +175,33 @@ class Caddy(Configuration):
         if self._http.get("https_port", HTTPS_PORT) != HTTPS_PORT:
             raise ConflictError(f"{self._main} sets https_port; nothing was changed", hint=_BY_HAND)
         self._require_free_port(HTTPS_PORT)
-        text = templates.render_caddy(
+        site = replace(
             site,
-            f"{self.proxy.translate(file.parent)}/{site.label}.d/*.caddy",
-            self._list_bound(HTTPS_PORT),
-            self._choose_http_addresses(),
+            extras=f"{self.proxy.translate(file.parent)}/{site.label}.d/*.caddy",
+            https=self._list_bound(HTTPS_PORT),
+            http=self._choose_http_addresses(),
+            keeps_connections=bool(site.check) and self._has_dial_fix,
         )
+        text = CaddyTemplate().render(site)
         if line:
             return Trial(text, str(self._main), f"\n{line}\n")
         return Trial(text)
 
-    def _list_bound(self, port: int) -> list[str]:
+    @cached_property
+    def _has_dial_fix(self) -> bool:
+        """Whether the running program is a release with the fix. The file may be a newer one."""
+        with suppress(ProxyError, OSError):
+            if not Path(f"/proc/{self.proxy.program.pid}/exe").readlink().match("* (deleted)"):
+                found = re.match(r"v?([0-9]+)\.([0-9]+)\.([0-9]+)(\s|$)", self.proxy.run("version"))
+                return found is not None and tuple(map(int, found.groups()[:3])) >= DIAL_FIX_VERSION
+        return False
+
+    def _list_bound(self, port: int) -> tuple[str, ...]:
         """Return the addresses that the sites on a port are limited to."""
         hosts = {host for s in self._servers for host, at in _list_listens(s) if at == port}
-        return [] if "" in hosts else sorted(hosts)
+        return () if "" in hosts else tuple(sorted(hosts))
 
-    def _choose_http_addresses(self) -> list[str] | None:
+    def _choose_http_addresses(self) -> tuple[str, ...] | None:
         """Return where to redirect from port 80, or None if Caddy does not have that port."""
         if any(port == HTTP_PORT for s in self._servers for _, port in _list_listens(s)):
             return self._list_bound(HTTP_PORT)
@@ -165,12 +212,12 @@ class Caddy(Configuration):
         return self._list_bound(HTTPS_PORT)
 
     @override
-    def rehearse(self, file: Path, trial: Trial) -> None:
-        """Test a new site. Caddy cannot read a second version of a site beside the first."""
-        if trial.text and not path_checks.exists(file):
+    def rehearse(self, texts: Mapping[Path, str]) -> None:
+        """Test new sites. Caddy cannot read a second version of a site beside the first."""
+        if added := "".join(text for file, text in texts.items() if not path_checks.exists(file)):
             before = f"import {self._main}\n"
             check = ("validate", *_ADAPTER, "--config")
-            self._test_copy(self._main, before + trial.text, before, *check)
+            self._test_copy(self._main, before + added, before, *check)
 
 
 def _list_listens(server: dict[str, Any]) -> list[tuple[str, int]]:
@@ -181,16 +228,6 @@ def _list_listens(server: dict[str, Any]) -> list[tuple[str, int]]:
 def _is_skipped(server: dict[str, Any], names: list[str]) -> bool:
     automatic = server.get("automatic_https", {})
     return bool(automatic.get("disable")) or set(names) <= set(automatic.get("skip", ()))
-
-
-def _list_hosts(value: object) -> Iterator[str]:
-    """Yield the names in the host matchers, at any depth."""
-    if isinstance(value, dict):
-        if isinstance(hosts := value.get("host"), list):
-            yield from (str(host).lower() for host in hosts)
-        value = list(value.values())
-    for item in value if isinstance(value, list) else ():
-        yield from _list_hosts(item)
 
 
 def _normalize(value: object) -> object:

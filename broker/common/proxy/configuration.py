@@ -1,18 +1,18 @@
 """What a site needs from a proxy's configuration, whichever program it is for."""
 
 import os
-import re
 import shutil
 from abc import ABC, abstractmethod
-from collections.abc import Container, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from tempfile import mkdtemp
 from typing import NamedTuple
 
 from broker.common.errors import ConflictError
+from broker.common.proxy import templates
 from broker.common.proxy.process import Proxy, ProxyError
-from broker.common.proxy.site_records import Bypass, SiteRecord, Trial
+from broker.common.proxy.site_records import Trial
 from broker.common.proxy.templates import Site
 
 
@@ -24,19 +24,38 @@ class Route(NamedTuple):
     is_tls: bool
 
 
+class Gap(NamedTuple):
+    """A part of a guarded site that the guard misses. Nobody means one that is not acceptable."""
+
+    detail: str
+    advice: str
+    is_acceptable: bool = True
+
+
+class Guard(NamedTuple):
+    """Where a site asks the check. With `needs_proof`, it takes no other answer for the check's."""
+
+    address: str
+    path: str
+    needs_proof: bool
+    gaps: tuple[Gap, ...] = ()
+
+    @property
+    def service(self) -> str:
+        """The service whose list it asks for, or "" if it admits labels or all holders."""
+        return min(templates.read_lists(self.path), default="")
+
+
 class Forwarder(NamedTuple):
-    """A site that other machines can reach, where it passes requests, and whose lists it asks."""
+    """A site, and where it passes requests. With `is_local`, no other machine can reach it."""
 
     name: str
     backends: tuple[str, ...]
-    lists: set[str]
+    guard: Guard | None = None
+    is_local: bool = False
 
-
-def _normalize(backend: str) -> str:
-    """Spell the loopback address, and the default port, in one way."""
-    address = backend.lower() if re.search(r":[0-9]+$", backend) else f"{backend.lower()}:80"
-    loopback = r"^(|localhost(\.localdomain|\.)?|ip6-localhost|0\.0\.0\.0|\[::1?\]):(?=[0-9]+$)"
-    return re.sub(loopback, "127.0.0.1:", address)
+    def asks_for(self, label: str) -> bool:
+        return self.guard is not None and self.guard.service == label
 
 
 class Configuration(ABC):
@@ -44,6 +63,16 @@ class Configuration(ABC):
 
     def __init__(self, proxy: Proxy) -> None:
         self.proxy = proxy
+
+    @property
+    @abstractmethod
+    def include_place(self) -> str:
+        """Where the line from `find_missing_include` belongs."""
+
+    @staticmethod
+    @abstractmethod
+    def describe_reload_cost() -> str:
+        """Return what a reload does to the proxy's clients, as a relative clause, or ""."""
 
     @abstractmethod
     def choose_file(self, label: str) -> Path:
@@ -59,22 +88,9 @@ class Configuration(ABC):
     @abstractmethod
     def list_forwarders(self) -> Iterator[Forwarder]: ...
 
-    def find_forwarders(self, backend: str) -> list[Forwarder]:
-        """Return the sites that pass requests to this application."""
-        wanted = _normalize(backend)
-        return [one for one in self.list_forwarders() if wanted in map(_normalize, one.backends)]
-
-    def iter_bypasses(self, site: SiteRecord, replaced: Container[str] = ()) -> Iterator[Bypass]:
-        """Yield the ways around a site's list, except in sites for the `replaced` names."""
-        found = {
-            one.name for one in self.find_forwarders(site.backend) if site.label not in one.lists
-        }
-        if others := sorted(name for name in found if name not in replaced):
-            yield Bypass(
-                f"{site.proxy} also passes {', '.join(others)} to {site.backend}, where a client "
-                f"avoids the list of {site.label}",
-                "remove what passes those requests, and reload the proxy",
-            )
+    @abstractmethod
+    def require_harmless_guard(self, names: Collection[str], port: int) -> None:
+        """Refuse if asking for a client certificate at a site would change others on its port."""
 
     @abstractmethod
     def mentions(self, text: str) -> bool: ...
@@ -92,8 +108,8 @@ class Configuration(ABC):
         """
 
     @abstractmethod
-    def rehearse(self, file: Path, trial: Trial) -> None:
-        """Have the proxy test the change on a copy, and raise `ProxyError` if it objects.
+    def rehearse(self, texts: Mapping[Path, str]) -> None:
+        """Have the proxy test these files on a copy, and raise `ProxyError` if it objects.
 
         A file that is invalid for only a moment would stop all sites after a power cut.
         """

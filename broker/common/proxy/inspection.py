@@ -1,48 +1,165 @@
-"""Find what is wrong with this host's sites, for the commands, `doctor` and the node alike."""
+"""Find what is wrong with this host's sites, for the commands, `doctor` and the node alike.
 
-from collections.abc import Iterator, Sequence
-from contextlib import suppress
+`inspect_host` needs root, and reads nothing that the node can write. `conclude` then adds what only
+the node's own files tell. The sites are those that certmesh wrote, and any other that asks the
+check in an nginx or a Caddy that `Survey` finds.
+"""
+
+from collections.abc import Container, Iterable, Iterator, Sequence
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from broker.common.deploy.service import ServiceDescription
-from broker.common.errors import MeshError
-from broker.common.proxy import process, site_records
-from broker.common.proxy.caddy import Caddy
-from broker.common.proxy.nginx import Nginx
+from broker.common.errors import ConflictError
+from broker.common.proxy import nginx_addresses, relay, site_records, ways_around
+from broker.common.proxy.site_records import SiteRecord
+from broker.common.proxy.survey import Survey
 from broker.common.settings.sections import Settings
+from broker.common.text import abbreviate_list
+from broker.wire.hosts.invite import TEXT_LENGTH_MAX
 from broker.wire.monitoring.problems import ProblemCode
+from broker.wire.revocation import site_findings as wire
 from broker.wire.revocation.site_findings import Inspection, SiteFinding
 
 
 def inspect_host(home: Path) -> Inspection | None:
-    """Inspect the sites of the node in `home` as root, or return None while a command has them."""
-    inspected = []
-    findings = []
+    """Inspect the sites of the node in `home`, or return None while a command has them."""
     with site_records.lock(blocking=False) as is_idle:
-        if not is_idle:
-            return None
-        for site in site_records.list_live(home):
-            with suppress(MeshError, OSError):
-                if proxy := process.find(site.proxy, site.container, site.engine):
-                    current = Nginx(proxy) if proxy.kind == "nginx" else Caddy(proxy)
-                    inspected.append(site.label)
-                    findings += [
-                        SiteFinding(ProblemCode.CHECK_AVOIDABLE, site.label, one.detail, one.hint)
-                        for one in (current.iter_bypasses(site) if site.check else ())
-                    ]
-    return Inspection(tuple(inspected), tuple(findings))
+        return inspect(Survey(), home) if is_idle else None
 
 
-def compare_with_node(
+def inspect(survey: Survey, home: Path) -> Inspection:
+    """The caller holds the lock."""
+    records = [record for record in survey.records if record.home == str(home)]
+    live = [record for record in records if record.is_live]
+    inspected = {record.label for record in live if survey.find_configuration(record)}
+    foreign = {record.label for record in survey.records} - {record.label for record in records}
+    findings = [finding for record in records for finding in _check_file(record)]
+    findings += _check_addresses(survey, live)
+    findings += _check_relays(survey, live)
+    for record in live:
+        if record.check and (current := survey.find_configuration(record)):
+            label = record.label
+            findings += ways_around.iter_to_application(
+                survey, label, current.proxy, record.backend
+            )
+    written = {record.label for record in live}
+    for proxy, site in survey.sites:
+        if site.guard is None or (label := site.guard.service) in foreign:
+            continue
+        findings += ways_around.iter_in_guard(site.name, site.guard)
+        if label and label not in written:
+            inspected.add(label)
+            for backend in site.backends:
+                findings += ways_around.iter_to_application(survey, label, proxy, backend)
+    return _limit(sorted(inspected), findings)
+
+
+def conclude(
+    result: Inspection, home: Path, configs: Sequence[ServiceDescription], settings: Settings
+) -> Inspection:
+    """Drop the ways around that the operator has accepted, and compare with the node's files."""
+    exposed = {config.label for config in configs if config.is_exposed}
+    findings = drop_accepted(result.findings, exposed)
+    return _limit(result.inspected, [*findings, *_compare_with_node(home, configs, settings)])
+
+
+def drop_accepted(findings: Iterable[SiteFinding], exposed: Container[str]) -> list[SiteFinding]:
+    """Leave out what `--backend-exposed` has accepted, and offer that option where it would."""
+    kept = []
+    for finding in findings:
+        if not (finding.is_acceptable and finding.service):
+            kept.append(finding)
+        elif finding.service not in exposed:
+            advice = f"{finding.advice}; or if that way has to stay, or a firewall closes it"
+            command = f"certmesh cert edit {finding.service} --backend-exposed"
+            kept.append(replace(finding, advice=advice, command=command))
+    return kept
+
+
+def _compare_with_node(
     home: Path, configs: Sequence[ServiceDescription], settings: Settings
 ) -> Iterator[SiteFinding]:
-    """Yield where root's records disagree with the node's own files, which root does not trust.
+    """Yield where root's records disagree with the node's own files."""
+    by_label = {config.label: config for config in configs}
+    for record in site_records.list_all():
+        if record.home == str(home) and not record.trial:
+            yield from _compare(record, by_label.get(record.label), settings)
 
-    This needs no root. Call it only after `inspect_host` has found no command running.
-    """
-    labels = {config.label for config in configs}
-    for site in site_records.list_live(home):
-        if site.label in labels and site.check and not site.reaches_check(settings.listen.check):
-            detail = f"{site.label} admits nobody, because the check is not at {site.check}"
-            command = f"certmesh cert edit {site.label}"
-            yield SiteFinding(ProblemCode.SITE_BROKEN, site.label, detail, command=command)
+
+def _compare(
+    record: SiteRecord, config: ServiceDescription | None, settings: Settings
+) -> Iterator[SiteFinding]:
+    label = record.label
+    if config is None:
+        if record.is_live:
+            advice = f"to end the site, run sudo certmesh cert remove {label}; to keep it"
+            detail = f"nothing renews the certificate of {record.file}"
+            yield _build_fault(record, detail, record.command, advice)
+    elif config.unfinished:
+        return  # the service's own state says so
+    elif not record.text or config.backend != record.backend:
+        detail = f"the command that sets up the site of {label} has not finished"
+        yield _build_fault(record, detail, record.command)
+    elif record.check and not record.reaches_check(settings.listen.check):
+        yield _build_fault(
+            record, f"{label} admits nobody, because the check is not at {record.check}"
+        )
+    elif not set(record.tested) <= set(settings.check.sites):
+        yield _build_fault(record, f"nothing tests that {label} asks for its list")
+
+
+def _check_file(record: SiteRecord) -> Iterator[SiteFinding]:
+    if record.trial:
+        detail = f"a change to {record.file} was interrupted"
+        yield _build_fault(record, detail, record.trial.command)
+    elif record.text and not record.is_live:
+        yield _build_fault(record, f"{record.file} is missing")
+
+
+def _check_addresses(survey: Survey, records: Sequence[SiteRecord]) -> Iterator[SiteFinding]:
+    """Yield one finding for each nginx, because one command corrects all its sites."""
+    for record in {one.container: one for one in records if one.proxy == "nginx"}.values():
+        try:
+            stale = nginx_addresses.find_stale(record, survey.find_configuration(record))
+        except ConflictError as error:
+            yield SiteFinding(ProblemCode.SITE_BROKEN, record.label, error.detail, error.hint)
+            continue
+        if stale:
+            files = abbreviate_list([one.file for one in stale])
+            detail = (
+                f"your own nginx sites listen at other addresses than {files}, so nginx may "
+                "misdirect clients or fail to start"
+            )
+            yield _build_fault(record, detail)
+
+
+def _check_relays(survey: Survey, records: Sequence[SiteRecord]) -> Iterator[SiteFinding]:
+    for record in records:
+        current = survey.find_configuration(record)
+        if current and (found := survey.find_relay(current.proxy, record)):
+            yield from relay.judge(current.proxy, found, record)
+
+
+def _build_fault(record: SiteRecord, detail: str, words: str = "", advice: str = "") -> SiteFinding:
+    command = f"certmesh {words}"
+    if not words or len(command) > TEXT_LENGTH_MAX:
+        command = f"certmesh cert edit {record.label}"
+    return SiteFinding(ProblemCode.SITE_BROKEN, record.label, detail, advice, command)
+
+
+def _limit(inspected: Sequence[str], findings: Sequence[SiteFinding]) -> Inspection:
+    """Keep first an opening of each site, so that no site passes for closed because of a limit."""
+    ranks: dict[SiteFinding, tuple[bool, int]] = {}
+    counts: dict[str, int] = {}
+    # An opening that may be accepted comes after one that may not, which is never dropped.
+    for finding in sorted(dict.fromkeys(findings), key=lambda one: one.is_acceptable):
+        is_opening = finding.code in wire.OPENINGS
+        counts[finding.service] = counts.get(finding.service, 0) + is_opening
+        ranks[finding] = (not is_opening, counts[finding.service])
+    kept = (
+        replace(one, detail=one.detail[:TEXT_LENGTH_MAX], advice=one.advice[:TEXT_LENGTH_MAX])
+        for one in sorted(ranks, key=ranks.__getitem__)[: wire.FINDINGS_MAX]
+    )
+    return Inspection(tuple(inspected[: wire.INSPECTED_MAX]), tuple(kept))

@@ -1,16 +1,19 @@
 """Fit a site into nginx's configuration, so that it takes no client from another site."""
 
 import re
-from collections.abc import Container, Iterator
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import replace
+from functools import cached_property
 from pathlib import Path
 from typing import override
 
 from broker.common import path_checks
 from broker.common.errors import ConflictError
-from broker.common.proxy import nginx_syntax, site_records, templates
+from broker.common.proxy import nginx_guard, nginx_syntax, site_records
 from broker.common.proxy.configuration import Configuration, Forwarder, Route
+from broker.common.proxy.nginx_template import NginxTemplate, read_endpoints
 from broker.common.proxy.process import Proxy
-from broker.common.proxy.site_records import Bypass, SiteRecord, Trial
+from broker.common.proxy.site_records import Trial
 from broker.common.proxy.templates import HTTP_PORT, HTTPS_PORT, Site
 from broker.common.settings.advertised_addresses import join_host_port, split_host_and_port
 from broker.common.settings.validation import is_loopback
@@ -23,12 +26,19 @@ DNS_PORT = 53
 
 
 class Nginx(Configuration):
+    include_place = "the http block of its nginx.conf"
+
     def __init__(self, proxy: Proxy) -> None:
         super().__init__(proxy)
         self._options = proxy.reload_command[3:]
         self.files = nginx_syntax.split_dump(proxy.run("-T", *self._options))
         self._main = Path(next(iter(self.files)))
         self._layout = nginx_syntax.parse(self.files)
+
+    @staticmethod
+    @override
+    def describe_reload_cost() -> str:
+        return ""
 
     @override
     def choose_file(self, label: str) -> Path:
@@ -65,23 +75,18 @@ class Nginx(Configuration):
 
     @override
     def list_forwarders(self) -> Iterator[Forwarder]:
-        for server in self._layout.servers:
-            if all(_is_local(one.endpoint) for one in server.listens):
-                continue
+        for server in (*self._layout.servers, *self._layout.streams):
             named = (name for name in server.names if name not in {"", "_"})
             yield Forwarder(
-                next(named, f"the default site in {server.file}"),
+                next(named, f"the server without a name in {server.file}"),
                 tuple(self._layout.list_backends(server)),
-                templates.read_lists(" ".join(server.targets)),
+                nginx_guard.read(server),
+                is_local=all(_is_local(one.endpoint) for one in server.listens),
             )
 
     @override
-    def iter_bypasses(self, site: SiteRecord, replaced: Container[str] = ()) -> Iterator[Bypass]:
-        yield from super().iter_bypasses(site, replaced)
-        for server in self._layout.servers:
-            if Path(server.file).name == Path(site.file).name:
-                for location in server.locations:
-                    yield from _iter_location_bypasses(location, site.label)
+    def require_harmless_guard(self, names: Collection[str], port: int) -> None:
+        """Accept any, because nginx asks for a certificate only for the site's own names."""
 
     @override
     def mentions(self, text: str) -> bool:
@@ -103,19 +108,24 @@ class Nginx(Configuration):
         if self.proxy.container:
             extras = Path(seen).parent
         backend, resolvers = self._resolve(site.backend)
-        text = templates.render_nginx(
-            site._replace(backend=backend),
-            f"{extras}/{site.label}.d/*.conf",
-            self._choose_https_endpoints(),
-            list_endpoints(self._layout, HTTP_PORT),
-            resolvers,
+        site = replace(
+            site,
+            backend=backend,
+            extras=f"{extras}/{site.label}.d/*.conf",
+            https=self._https_endpoints,
+            http=self._http_endpoints,
+            resolvers=tuple(resolvers),
+            replaces_address="set_real_ip_from" in self._layout.directives,
         )
-        require_same_defaults(self._layout, nginx_syntax.parse(self.files | {seen: text}))
+        text = NginxTemplate().render(site)
+        if read_endpoints(text) != read_endpoints(self.files.get(seen, "")):
+            require_same_defaults(self._layout, nginx_syntax.parse(self.files | {seen: text}))
         return Trial(text)
 
     @override
-    def rehearse(self, file: Path, trial: Trial) -> None:
-        changed = nginx_syntax.parse(self.files | {self._translate(file): trial.text})
+    def rehearse(self, texts: Mapping[Path, str]) -> None:
+        seen = {self._translate(file): text for file, text in texts.items()}
+        changed = nginx_syntax.parse(self.files | seen)
         self._test_copy(
             self._main, changed.flattened, self._layout.flattened, "-t", *self._options, "-c"
         )
@@ -123,30 +133,35 @@ class Nginx(Configuration):
     def _translate(self, file: Path) -> str:
         return f"{self.proxy.translate(file.parent)}/{file.name}"
 
-    def _choose_https_endpoints(self) -> list[str]:
+    @cached_property
+    def _http_endpoints(self) -> tuple[str, ...]:
+        return tuple(list_endpoints(self._layout, HTTP_PORT))
+
+    @cached_property
+    def _https_endpoints(self) -> tuple[str, ...]:
         """Copy the endpoints in use. nginx cannot add a wildcard beside an address by a reload."""
         self._require_free_port(HTTPS_PORT)
         listens = self._layout.list_listens(HTTPS_PORT)
         endpoints = {one.endpoint for one in listens}
         secure = {one.endpoint for one in listens if "ssl" in one.options}
         relayed = {one.endpoint for one in listens if "proxy_protocol" in one.options}
-        if endpoints - secure or relayed or HTTPS_PORT in self._layout.stream_ports:
+        streamed = {one.port for stream in self._layout.streams for one in stream.listens}
+        if endpoints - secure or relayed or HTTPS_PORT in streamed:
             raise ConflictError(
                 f"{self.proxy.title} uses port 443 for something other than plain HTTPS, which a "
                 "site would disturb; nothing was changed",
                 hint="omit --backend, and write the site yourself",
             )
-        has_ipv6 = any(one.startswith("[::]:") for one in list_endpoints(self._layout, HTTP_PORT))
+        has_ipv6 = any(one.startswith("[::]:") for one in self._http_endpoints)
         first = ["443", *(["[::]:443"] if has_ipv6 else [])]
-        return list_endpoints(self._layout, HTTPS_PORT) or first
+        return tuple(list_endpoints(self._layout, HTTPS_PORT) or first)
 
     def _resolve(self, backend: str) -> tuple[str, list[str]]:
         """Return the backend, and the DNS servers for its name. Those do not know /etc/hosts."""
         host, port = split_host_and_port(backend)
         if is_ip_address(host):
             return backend, []
-        entries = (line.lower().split() for line in self.proxy.read("/etc/hosts").splitlines())
-        known = [entry[0] for entry in entries if host in entry[1:]]
+        known = self.proxy.look_up_in_hosts(host)
         if usable := sorted(filter(_is_plain_address, known), key=lambda one: ":" in one):
             return join_host_port(usable[0], port), []
         servers = re.findall(r"(?m)^nameserver\s+(\S+)", self.proxy.read("/etc/resolv.conf"))
@@ -181,42 +196,17 @@ def has_address(endpoint: str) -> bool:
 
 def require_same_defaults(layout: nginx_syntax.Layout, changed: nginx_syntax.Layout) -> None:
     for port in (HTTPS_PORT, HTTP_PORT):
-        for listen in layout.list_listens(port):
-            before = layout.find_default(listen.endpoint)
+        for endpoint in dict.fromkeys(one.endpoint for one in layout.list_listens(port)):
+            before = layout.find_default(endpoint)
             if before is None or Path(before.file).name.startswith(PREFIX):
                 continue
-            if changed.find_default(listen.endpoint) != before:
+            if changed.find_default(endpoint) != before:
                 raise ConflictError(
                     f"nginx would read the new site before {before.file}, and give it the "
                     "clients that use an address or another name; nothing was changed",
-                    hint=f"add default_server to the line listen {listen.endpoint} of the "
+                    hint=f"add default_server to the line listen {endpoint} of the "
                     "first site in that file, and repeat this command",
                 )
-
-
-def _iter_location_bypasses(location: nginx_syntax.Location, label: str) -> Iterator[Bypass]:
-    """A location inherits each of the site's directives only if it has none of that name."""
-    if location.name == f"= {templates.NGINX_CHECK_PATH}":
-        return
-    where = f"location {location.name} in {location.file}"
-    owner = location.find_owner("proxy_set_header")
-    if owner and "proxy_pass" in location.directives:
-        headers = {one.lower() for one in owner.directives["proxy_set_header"]}
-        if "remote-user" not in headers:
-            yield Bypass(
-                f"{where} sets headers but not Remote-User, so a visitor of {label} can pose as "
-                "anyone",
-                f"add this to location {owner.name}, and reload nginx: "
-                + templates.NGINX_USER_LINES,
-                is_fault=True,
-            )
-    for name, kept in (("auth_request", templates.NGINX_CHECK_PATH), ("satisfy", "all")):
-        (value, *_) = location.directives.get(name, [kept])
-        if value != kept and "internal" not in location.directives:
-            yield Bypass(
-                f"{where} has {name} {value}, so a client avoids the list of {label} there",
-                "unless that is meant, remove the line and reload nginx",
-            )
 
 
 def _is_local(endpoint: str) -> bool:

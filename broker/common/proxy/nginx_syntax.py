@@ -1,5 +1,6 @@
-"""Read the output of `nginx -T`: its includes, and the servers in the order that nginx has them."""
+"""Read nginx's configuration: its includes, and the servers in the order that nginx has them."""
 
+import functools
 import glob
 import re
 from collections.abc import Iterator, Mapping
@@ -10,7 +11,10 @@ from typing import NamedTuple
 from broker.common import path_checks
 
 DEPTH_MAX = 16
-FILES_MAX = 10_000
+FILES_MAX = 2_000
+FILE_BYTES_MAX = 4 << 20
+PASSES = ("proxy_pass", "grpc_pass", "fastcgi_pass", "uwsgi_pass", "scgi_pass")
+_QUESTION = re.compile(r"[^/]/check/nginx(/|$)")
 _FILE = re.compile(r"^# configuration file (/.*):\n", re.MULTILINE)
 _TOKEN = re.compile(
     r"""#[^\n]*|"(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])*'|[;{}]|(?:\$\{\w+\}|\\.|[^\s;{\\])+""", re.DOTALL
@@ -52,7 +56,10 @@ class Location:
 
 @dataclass
 class Server:
-    """`targets` are the arguments of its `proxy_pass` lines, and `variables` what it sets."""
+    """`targets` are where it passes requests, and `variables` what it sets.
+
+    `directives` are its own lines, as in `Location`.
+    """
 
     file: str
     names: list[str] = field(default_factory=list)
@@ -60,20 +67,41 @@ class Server:
     targets: list[str] = field(default_factory=list)
     variables: dict[str, str] = field(default_factory=dict)
     locations: list[Location] = field(default_factory=list, compare=False)
+    directives: dict[str, list[str]] = field(default_factory=dict, compare=False)
+
+    @property
+    def questions(self) -> list[str]:
+        """The targets that are certmesh's check."""
+        return [target for target in self.targets if _QUESTION.search(target)]
+
+    def find_value(self, location: Location, directive: str) -> str:
+        """Return the first argument of the directive that applies in a location, or ""."""
+        owner = location.find_owner(directive) or self
+        return owner.directives.get(directive, [""])[0]
 
 
 class Layout(NamedTuple):
-    """The `http` block's servers and own includes, and the whole configuration as one file."""
+    """The servers of the `http` and `stream` blocks, and the whole configuration as one file.
+
+    `includes` are those of the `http` block itself, and `directives` the names of all in use.
+    """
 
     servers: list[Server]
     includes: list[str]
-    stream_ports: set[int]
+    streams: list[Server]
     flattened: str
     upstreams: dict[str, list[str]]
+    directives: set[str]
 
     def list_backends(self, server: Server) -> Iterator[str]:
-        """Yield the addresses to which a server passes requests, as far as they are constant."""
+        """Yield the addresses to which a server passes requests, as far as they are constant.
+
+        That leaves out the check, also where a location names only its address.
+        """
+        checks = tuple(question.partition("/check/")[0] for question in server.questions)
         for target in server.targets:
+            if target.partition("/check/")[0] in checks:
+                continue
             url = re.sub(r"\$\{?(\w+)\}?", lambda m: server.variables.get(m[1], "/"), target)
             address = url.rpartition("://")[2].partition("/")[0]
             yield from self.upstreams.get(address, [address])
@@ -95,57 +123,71 @@ def split_dump(dump: str) -> dict[str, str]:
 
 
 def read_files(main: str) -> dict[str, str]:
-    """Return what `split_dump` would, for a configuration that nginx refuses to print."""
+    """Return what `split_dump` would, without running nginx.
+
+    Raises:
+        OSError: A file cannot be read, or there is too much to read.
+    """
     files: dict[str, str] = {}
     paths = [main]
-    while paths and len(files) < FILES_MAX:
-        if (path := paths.pop()) not in files and path_checks.is_file(Path(path)):
-            files[path] = Path(path).read_text(encoding="utf-8", errors="replace")
-            for statement in _split(path, files[path]):
-                if statement.words[:1] == ("include",):
-                    paths += glob.glob(_make_absolute(main, statement.words[-1]))  # noqa: PTH207 (an absolute pattern)
+    while paths:
+        if (path := paths.pop()) in files:
+            continue
+        if len(files) >= FILES_MAX or Path(path).stat().st_size > FILE_BYTES_MAX:
+            raise OSError(f"{main} includes too much")
+        files[path] = Path(path).read_text(encoding="utf-8", errors="replace")
+        for statement in _split(path, files[path]):
+            if statement.words[:1] == ("include",):
+                found = glob.glob(_make_absolute(main, statement.words[-1]))  # noqa: PTH207 (an absolute pattern)
+                paths += (one for one in found if path_checks.is_file(Path(one)))
     return files
 
 
 def matches(pattern: str, path: str) -> bool:
-    return PurePosixPath(path).match(pattern)
+    return _compile_pattern(pattern).match(path) is not None
+
+
+@functools.lru_cache(FILES_MAX)
+def _compile_pattern(pattern: str) -> re.Pattern[str]:
+    return re.compile(glob.translate(pattern, include_hidden=True))
 
 
 def parse(files: Mapping[str, str]) -> Layout:
     main = next(iter(files))
     statements = list(_expand(files, main, DEPTH_MAX))
-    servers: list[Server] = []
+    servers: dict[str, list[Server]] = {"http": [], "stream": []}
     includes = []
-    stream_ports = set()
     upstreams: dict[str, list[str]] = {}
     members: list[str] = []
     blocks: list[str] = []
+    server = None
     location = None
     for file, words, end, _ in statements:
         name, *arguments = words or ("",)
         if end == "{":
             blocks.append(name)
-            if blocks == ["http", "server"]:
-                servers.append(Server(file))
-            elif blocks == ["http", "upstream"]:
+            if blocks[1:] == ["server"] and blocks[0] in servers:
+                server = Server(file)
+                servers[blocks[0]].append(server)
+            elif blocks[1:] == ["upstream"]:
                 members = upstreams.setdefault("".join(arguments), [])
-            elif blocks[:2] == ["http", "server"] and name == "location":
+            elif server and name == "location":
                 location = Location(file, " ".join(arguments), location)
-                servers[-1].locations.append(location)
+                server.locations.append(location)
         elif end == "}":
             location = _leave_block(blocks, location)
+            server = server if blocks[1:] else None
+        elif server:
+            _add_directive(server, location, name, arguments)
         elif blocks == ["http"] and name == "include":
             includes.append(_make_absolute(main, arguments[0]))
-        elif blocks[:2] == ["http", "server"]:
-            _add_directive(servers[-1], location, name, arguments)
-        elif blocks == ["http", "upstream"] and name == "server":
+        elif blocks[1:] == ["upstream"] and name == "server":
             members += arguments[:1]
-        elif blocks == ["stream", "server"] and name == "listen":
-            stream_ports.add(_parse_listen(*arguments).port)
-    for server in servers:
+    for server in servers["http"]:
         server.listens = server.listens or [Listen("80", 80)]
     flattened = "".join(one.text for one in statements)
-    return Layout(servers, includes, stream_ports, flattened, upstreams)
+    directives = {one.words[0] for one in statements if one.words}
+    return Layout(servers["http"], includes, servers["stream"], flattened, upstreams, directives)
 
 
 def _leave_block(blocks: list[str], location: Location | None) -> Location | None:
@@ -157,13 +199,12 @@ def _leave_block(blocks: list[str], location: Location | None) -> Location | Non
 def _add_directive(
     server: Server, location: Location | None, name: str, arguments: list[str]
 ) -> None:
-    if location:
-        location.directives.setdefault(name, []).append("".join(arguments[:1]))
+    (location or server).directives.setdefault(name, []).append("".join(arguments[:1]))
     if name == "server_name":
         server.names += arguments
-    elif name == "listen":
+    elif name == "listen" and arguments:
         server.listens.append(_parse_listen(*arguments))
-    elif name == "proxy_pass":
+    elif name in PASSES:
         server.targets += arguments
     elif name == "set" and arguments:
         server.variables[arguments[0].removeprefix("$")] = arguments[-1]
@@ -202,16 +243,21 @@ def _expand(files: Mapping[str, str], path: str, depth: int) -> Iterator[Stateme
             yield from _expand(files, file, depth - 1)
 
 
-def _split(path: str, text: str) -> Iterator[Statement]:
+@functools.lru_cache(FILES_MAX)
+def _split(path: str, text: str) -> tuple[Statement, ...]:
+    """A command reads the configuration several times, and most files stay the same."""
+    statements = []
     words: list[str] = []
     start = 0
     for token in _TOKEN.finditer(text):
-        if token[0] in {";", "{", "}"}:
-            yield Statement(path, tuple(words), token[0], f"{text[start : token.end()]}\n")
+        word = token[0]
+        if word in {";", "{", "}"}:
+            statements.append(Statement(path, tuple(words), word, f"{text[start : token.end()]}\n"))
             words = []
             start = token.end()
-        elif not token[0].startswith("#"):
-            words.append(token[0].strip("\"'"))
+        elif not word.startswith("#"):
+            words.append(word.strip("\"'"))
+    return tuple(statements)
 
 
 def _make_absolute(main: str, pattern: str) -> str:

@@ -100,11 +100,22 @@ class Proxy:
                 return server_config.read_one(file).text
         return ""
 
+    def look_up_in_hosts(self, name: str) -> list[str]:
+        """Return the addresses that the proxy's /etc/hosts has for a name."""
+        entries = (line.lower().split() for line in self.read("/etc/hosts").splitlines())
+        return [entry[0] for entry in entries if name in entry[1:]]
+
     def run(self, *arguments: str) -> str:
         """Run the proxy's program as the proxy runs, and return its output.
 
         A check as root would leave log files that Caddy's own user cannot open.
         """
+        if self.container and Path(self.engine).name == "podman":  # no sandbox admits it
+            try:
+                output = containers.run_inside(self.engine, self.container, (self.kind, *arguments))
+            except units.ReloadError as error:
+                raise ProxyError(str(error)) from None
+            return output.decode(errors="replace")
         if self.container:
             return _run([self.engine, "exec", self.container.id, self.kind, *arguments])
         program = self.program
@@ -151,7 +162,7 @@ def _run(command: Sequence[str], **options: Any) -> str:
 def find(kind: str, container: str = "", engine: str = "") -> Proxy | None:
     """Return a proxy, or None if it is not running."""
     if not container:
-        pid = _read_main_pid(kind)
+        pid = read_main_pid(kind)
         program = container_program.find(pid, (HTTPS_PORT, HTTP_PORT)) if pid else None
         return Proxy(kind, program) if program and program.name == kind else None
     try:
@@ -222,7 +233,7 @@ def _has_https_port(proxy: Proxy) -> bool:
     return HTTPS_PORT in container_program.list_ports(proxy.program.pid)[0]
 
 
-def _read_main_pid(unit: str) -> int:
+def read_main_pid(unit: str) -> int:
     if not is_systemd_running():
         return 0
     show = [programs.find("systemctl"), "show", "--property=MainPID", "--value", "--", unit]

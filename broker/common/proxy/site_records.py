@@ -9,6 +9,7 @@ from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 
 import msgspec
+from msgspec.structs import replace
 
 from broker.common import path_checks
 from broker.common.errors import ConflictError, MalformedMessageError
@@ -17,19 +18,12 @@ from broker.common.runtime.files import fsync_directory, write_atomic
 from broker.common.settings.advertised_addresses import WILDCARD_ADDRESSES, split_host_and_port
 from broker.wire.hostname import is_dns_name
 from broker.wire.json_files import decode_json
+from broker.wire.released_wording import state_audience
 
 DIRECTORY = Path("/etc/certmesh-sites")
 LOCK_FILE = Path("/run/certmesh-sites.lock")
 FILE_MODE = 0o644
 DIRECTORY_MODE = 0o755
-
-
-class Bypass(msgspec.Struct, frozen=True):
-    """A way around a site's list. With `is_fault`, nobody can have meant it."""
-
-    detail: str
-    hint: str
-    is_fault: bool = False
 
 
 class Trial(msgspec.Struct, frozen=True):
@@ -122,9 +116,11 @@ def read(label: str) -> SiteRecord | None:
     Raises:
         ConflictError: The record is damaged.
     """
+    if not is_dns_name(label):
+        return None
     file = DIRECTORY / f"{label}.json"
     try:
-        return decode_json(file.read_bytes(), SiteRecord) if is_dns_name(label) else None
+        record = decode_json(file.read_bytes(), SiteRecord)
     except FileNotFoundError:
         return None
     except (OSError, MalformedMessageError) as error:
@@ -132,6 +128,8 @@ def read(label: str) -> SiteRecord | None:
             f"cannot read {file}: {error}",
             hint=f"delete it and the proxy's site for {label}, and repeat this command",
         ) from None
+    trial = record.trial and replace(record.trial, command=state_audience(record.trial.command))
+    return replace(record, command=state_audience(record.command), trial=trial)
 
 
 def read_own(home: Path, label: str) -> SiteRecord | None:

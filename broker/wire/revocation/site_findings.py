@@ -18,7 +18,8 @@ class SiteFinding(Body, frozen=True, omit_defaults=True):
     """A fault of one site. `service` is empty if certmesh cannot tell whose site it is.
 
     `advice` says what to do. If a certmesh command on that host is the cure, `command` has it,
-    without `sudo`, and `advice` is what comes first, if anything.
+    without `sudo`, and `advice` is what comes first, if anything. `is_acceptable` marks a way to
+    the application that `--backend-exposed` accepts.
     """
 
     code: ids.Text
@@ -26,6 +27,7 @@ class SiteFinding(Body, frozen=True, omit_defaults=True):
     detail: ids.Text
     advice: ids.Text = ""
     command: ids.Text = ""
+    is_acceptable: bool = False
 
 
 class Inspection(Body, frozen=True):

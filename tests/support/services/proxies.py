@@ -52,19 +52,23 @@ def running_backend() -> Iterator[int]:
 
 
 @contextlib.contextmanager
-def running_proxy(proxy: str, site: str, port: int, directory: Path) -> Iterator[None]:
+def running_proxy(
+    proxy: str, site: str, port: int, directory: Path, options: str = ""
+) -> Iterator[None]:
     """Run a proxy on loopback with the configuration `site`, keeping its files in `directory`."""
     log = directory / f"{proxy}-{port}.log"
-    with run_server_process(prepare_proxy(proxy, site, port, directory), log):
+    with run_server_process(prepare_proxy(proxy, site, port, directory, options), log):
         wait_for_port(port, log)
         yield
 
 
-def prepare_proxy(proxy: str, site: str, port: int, directory: Path) -> list[str]:
-    """Write a proxy's configuration, and return the command that runs it."""
+def prepare_proxy(
+    proxy: str, site: str, port: int, directory: Path, options: str = ""
+) -> list[str]:
+    """Write a proxy's configuration, with these global `options` for Caddy. Return its command."""
     program, file = find_program_or_skip_test(proxy), directory / f"{proxy}-{port}.yml"
     if proxy == "caddy":
-        options = (
+        options += (
             "skip_install_trust\n"
             f"admin off\nauto_https off\ndefault_bind 127.0.0.1\nstorage file_system {directory}"
         )

@@ -104,6 +104,7 @@ old.lan {
 \t}
 }
 """
+SNI_CHOICE = "\tservers {\n\t\tstrict_sni_host insecure_off\n\t}\n"
 CADDYFILE = "/etc/caddy/Caddyfile"
 FILES = {
     "nginx": "/etc/nginx/sites-enabled/zz-certmesh-{}.conf",
@@ -133,12 +134,13 @@ def boot(tmp_path_factory) -> Iterator[ProxyHost]:
             yield connected
 
 
-def start(host, proxy, *, listen="443 ssl", more="", file="old"):
+def start(host, proxy, *, listen="443 ssl", more="", file="old", has_sni_choice=True):
     if proxy == "nginx":
         text = OLD_NGINX.format(listen=listen, more=more)
         host.site.write(f"/etc/nginx/sites-enabled/{file}", text)
     else:
-        host.site.write(CADDYFILE, CADDY_OPTIONS + OLD_CADDY + more)
+        options = CADDY_OPTIONS.replace("{\n", "{\n" + SNI_CHOICE * has_sni_choice)
+        host.site.write(CADDYFILE, options + OLD_CADDY + more)
     host.run(f"systemctl start {proxy}")
 
 
@@ -150,7 +152,8 @@ def grant(host, label, *names):
 
 def add(host, label, options="", status=Exit.OK):
     grant(host, label)
-    return host.run(f"certmesh cert add {label} --backend 3000 --yes {options}", status)
+    audience = "" if "--allow" in options else "--allow everyone"
+    return host.run(f"certmesh cert add {label} --backend 3000 --yes {audience} {options}", status)
 
 
 def fetch_echo(host, name, options=""):

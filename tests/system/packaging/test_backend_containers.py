@@ -117,7 +117,7 @@ def list_served(host, names):
 @pytest.mark.parametrize("proxy", PROXIES)
 def test_each_application_takes_one_command_after_one_mount_and_include(host, proxy):
     first, *others = APPLICATIONS[proxy]
-    add = "certmesh cert add {0} --container proxy --backend {0}:3000 --yes".format
+    add = "certmesh cert add {0} --container proxy --backend {0}:3000 --allow everyone --yes".format
     start_project(host, proxy)
     try:
         done = host.run(add(first), Exit.ATTENTION)
@@ -151,6 +151,8 @@ def test_each_application_takes_one_command_after_one_mount_and_include(host, pr
         compose(host, proxy, "up -d --force-recreate proxy")
         eventually(lambda: list_served(host, others) == others)
         assert host.visit("http://old.lan")[0] == 401
+        for name in others:  # Docker relays every connection here
+            host.run(f"certmesh cert edit {name} --network any --yes")
         eventually(lambda: not host.site.ask("certmesh", "status")["problems"], WAIT_S)
     finally:
         compose(host, proxy, "down")

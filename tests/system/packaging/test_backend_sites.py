@@ -107,7 +107,7 @@ def test_site_serves_the_application_and_leaves_with_its_service(host, proxy):
 
 @both_proxies
 def test_refusal_dry_run_and_no_change_nothing(host, proxy):
-    line = f"certmesh cert add plan --backend 3000 --for {proxy}"
+    line = f"certmesh cert add plan --backend 3000 --allow everyone --for {proxy}"
     host.run(f"{line} --yes", Exit.CONFLICT)  # it is stopped
     start(host, proxy)
     before = (host.site.shell(STATE), count_reloads(host))
@@ -240,7 +240,7 @@ def test_signal_puts_everything_back(host, proxy, signal):
     label = signal.lower()
     grant(host, label)
     before = (host.site.shell(STATE), count_reloads(host))
-    interrupt(host, f"certmesh cert add {label} --backend 3000 --yes", signal)
+    interrupt(host, f"certmesh cert add {label} --backend 3000 --allow everyone --yes", signal)
     assert (host.site.shell(STATE), count_reloads(host)) == (before[0], before[1] + 2)
     assert host.visit(f"https://{label}.local")[0] == 0
     require_old_site(host)
@@ -251,7 +251,7 @@ def test_killed_command_does_no_harm_and_the_advice_of_doctor_repairs_it(host, p
     start(host, proxy)
     label = f"killed-{proxy}"
     grant(host, label)
-    interrupt(host, f"certmesh cert add {label} --backend 3000 --yes", "KILL")
+    interrupt(host, f"certmesh cert add {label} --backend 3000 --allow everyone --yes", "KILL")
     assert host.has(FILES[proxy].format(label))
     require_old_site(host)
     host.run(f"systemctl restart {proxy}")
@@ -305,7 +305,7 @@ def test_stopped_application_and_unknown_name_only_warn(host):
     for backend in ("3999", "nowhere.home.arpa:80"):
         host.run("echo 'nameserver 127.0.0.1' >/etc/resolv.conf")
         grant(host, "down")
-        host.run(f"certmesh cert add down --backend {backend} --yes")
+        host.run(f"certmesh cert add down --backend {backend} --allow everyone --yes")
         host.run("nginx -t")
     done = host.run("certmesh cert edit down --backend 3999 --yes")
     assert "nothing answers" in done.stderr
@@ -314,7 +314,7 @@ def test_stopped_application_and_unknown_name_only_warn(host):
 
 def test_site_waits_for_the_approval_of_its_name(host):
     start(host, "nginx")
-    line = "certmesh cert add asked --backend 3000 --yes"
+    line = "certmesh cert add asked --backend 3000 --allow everyone --yes"
     notes = host.run(f"{line} --timeout 8s", Exit.CONFLICT).stderr
     assert any("Ctrl-C" in one and "repeat" in one for one in notes.splitlines())
     assert not host.has(FILES["nginx"].format("asked"))
@@ -372,7 +372,8 @@ def test_site_takes_its_certificate_from_another_program(host):
         -out fullchain.pem -addext 'subjectAltName=DNS:*.example.org' \
         -addext basicConstraints=CA:FALSE -addext extendedKeyUsage=serverAuth
     """)
-    line = "certmesh cert add shop --backend 3000 --from /srv/public --from-ca /srv/public/ca.crt"
+    line = "certmesh cert add shop --backend 3000 --allow everyone"
+    line += " --from /srv/public --from-ca /srv/public/ca.crt"
     host.run(f"{line} --yes", Exit.USAGE)
     host.run(f"{line} --name shop.example.org --yes")
     assert fetch_echo(host, "shop.example.org", "-k")

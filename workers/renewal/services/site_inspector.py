@@ -67,8 +67,9 @@ class _Run(threading.Thread):
         from broker.common.proxy import inspection  # noqa: PLC0415 (saves memory)
 
         home = self._paths.home
-        records = site_records.list_live(home)
-        exposed = tuple(record.label for record in records if record.is_exposed)
+        records = [record for record in site_records.list_all() if record.home == str(home)]
+        configs = list_configs(self._paths.certificates / SERVICES_DIR)
+        exposed = tuple(config.label for config in configs if config.is_exposed)
         self.uninspected = InspectionReport(exposed=exposed[: site_reports.SITES_MAX])
         if not (records or self._settings.check.sites):
             return self.uninspected
@@ -76,8 +77,7 @@ class _Run(threading.Thread):
             found = _ask_unit(root_sockets.locate(home, "inspect"))
         except FileNotFoundError, ConnectionRefusedError, PermissionError:
             return self.uninspected
-        configs = list_configs(self._paths.certificates / SERVICES_DIR)
-        findings = [*found.findings, *inspection.compare_with_node(home, configs, self._settings)]
+        findings = inspection.conclude(found, home, configs, self._settings).findings
         return InspectionReport(found.inspected, self.uninspected.exposed, summarize(findings))
 
 

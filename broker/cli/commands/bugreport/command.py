@@ -8,7 +8,6 @@ import click
 from broker.cli.commands.bugreport import sections as bugreport_sections
 from broker.cli.commands.bugreport.redaction import redact_secrets
 from broker.cli.commands.cert.services import source_use
-from broker.cli.commands.cert.services.sites import stale_addresses
 from broker.cli.context import CLIContext
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.file_extensions import require_format_fits
@@ -48,7 +47,7 @@ def bugreport(ctx: CLIContext, *, output: str) -> None:
     timestamp = format_rfc3339(now).translate(str.maketrans("", "", "-:"))
     require_format_fits(output, "tar.gz")
     file = expand_user_path(output or f"certmesh-report-{timestamp}.tar.gz")
-    doctor = DoctorContext(ctx, source_use.find_direct_use, stale_addresses.find)
+    doctor = DoctorContext(ctx, source_use.find_direct_use)
     with show_progress("collecting diagnostics"):
         archive = _build_archive(doctor, file.name.partition(".")[0], now)
     try:

@@ -9,6 +9,7 @@ _SUBCOMMANDS = {
     "edit": "services.edit:edit",
     "list": "inventory:list_",
     "remove": "services.remove:remove",
+    "rewrite": "services.sites.rewrite:rewrite",
     "dns": "services.dns:dns",
     "grant": "services.admin:grant",
     "revoke": "revoke:revoke",

@@ -4,7 +4,6 @@ import http.client
 import re
 import shlex
 import sys
-from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
 
@@ -21,14 +20,14 @@ from broker.cli.node.settings_change import (
     print_settings_change_notes,
 )
 from broker.cli.options import CommandWithGlobalOptions, pass_session
-from broker.cli.service import check_firewall, check_socket, control
+from broker.cli.service import check_firewall, check_socket, control, site_units
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.common import path_checks
-from broker.common.display import proxy_configs
 from broker.common.errors import ConflictError, MeshError
 from broker.common.host import listeners, server_config
 from broker.common.host.addresses import is_on_internal_bridge
+from broker.common.proxy import kinds, nginx_files, templates
 from broker.common.runtime.exit_codes import Exit
 from broker.common.sentences import with_sudo
 from broker.common.settings import advertised_addresses, probe_target
@@ -63,7 +62,7 @@ class TrustCheckResult(msgspec.Struct, frozen=True):
 @click.option(
     "--for",
     "proxy",
-    type=click.Choice(tuple(proxy_configs.TEMPLATES)),
+    type=click.Choice(tuple(kinds.TEMPLATES)),
     help="Print the configuration for this proxy.",
 )
 @click.option(
@@ -80,14 +79,15 @@ class TrustCheckResult(msgspec.Struct, frozen=True):
     "--managed",
     "is_managed",
     is_flag=True,
-    help="Admit those on the site's list in the mesh, which `person allow` changes.",
+    help="Admit those on the site's list in the mesh, which `person allow` changes (default).",
 )
 @click.option(
     "--allow",
     "holders",
     multiple=True,
     metavar="NAME",
-    help="Permit only this device or service, or member:HOST. Repeatable (default: all).",
+    help="Instead of a list in the mesh, admit this device or service, member:HOST, or with "
+    "everyone, all client certificates. Repeatable.",
 )
 @click.option(
     "--listen", metavar="[ADDRESS:]PORT", help=f"With --enable (default: {DEFAULT_CHECK_ADDRESS})."
@@ -113,19 +113,19 @@ def check(  # noqa: PLR0913 (one parameter per option)
     """
     describes_proxy = any((holders, backend, is_public, is_managed))
     _check_options(proxy, site, listen, enable=enable, describes_proxy=describes_proxy)
-    site_list.check_options(site, holders, is_managed=is_managed)
-    permitted = _parse_holders(holders)
+    audience = site_list.choose(ctx, site, holders, is_managed=is_managed)
+    permitted = _parse_holders(audience.holders)
     target = _parse_site(site)
     upstream = _parse_address(backend or EXAMPLE_BACKEND, "--backend")
     ctx.require_settings_file()
     service = None
     place = proxy_container.ProxyLocation()
     if proxy:
-        if site:
-            _require_no_harm(ctx, proxy, target)
         service = proxy_service.choose(ctx, proxy, target, is_public=is_public)
         is_public = is_public and not service.is_public  # else it delivers that certificate too
         place = proxy_container.locate(service, target.port if site else 0)
+        if site:
+            shared_port.require_no_harm(ctx, proxy, place, target)
         _require_reachable(ctx, place, _choose_address(ctx, listen))
     changed = is_starting = False
     if enable is not None:
@@ -136,18 +136,17 @@ def check(  # noqa: PLR0913 (one parameter per option)
     is_serving = _wait_until_serving(address, is_starting=is_starting)
     configuration = ""
     if proxy and service:
-        configuration = proxy_configs.render(
-            proxy,
-            name=target.host,
-            port=place.port or target.port,
+        printed = templates.Site(
+            label=service.label,
+            names=(target.host,),
             backend=upstream,
+            place="" if is_public else place.directory or service.directory,
             check=_get_address_for_proxy(_choose_address(ctx, listen), place.gateway),
-            permitted=permitted,
-            endpoints=_list_endpoints(place, target.port),
-            is_public=is_public,
-            directory=place.directory or service.directory,
-            managed=service.label if is_managed else "",
+            holders=None if audience.is_managed else permitted,
+            port=place.port or target.port,
+            https=_list_endpoints(proxy, place, target.port),
         )
+        configuration = kinds.TEMPLATES[proxy].render(printed)
     sites = ctx.settings.check.sites
     result = TrustCheckResult(address, is_serving, sites, changed, configuration)
     if ctx.json:
@@ -156,14 +155,14 @@ def check(  # noqa: PLR0913 (one parameter per option)
         sys.stdout.write(configuration)
         _print_certificate_step(ctx, proxy, target, service, place, is_public=is_public)
         _print_backend_note(ctx, place, upstream)
-        _print_next_steps(ctx, proxy, target, place, is_restricted=any((is_managed, permitted)))
+        _print_next_steps(ctx, proxy, target, place)
     else:
         _print_summary(ctx, address, sites)
-    site_list.report(ctx, service, permitted, is_managed=is_managed)
+    site_list.report(ctx, service, permitted, audience)
     _print_firewall_note(ctx, address, place)
     _print_warnings(ctx, result, place, enable=enable)
     if site:
-        _warn_of_ways_around(ctx, target, backend and upstream)
+        shared_port.warn_of_ways_around(ctx, proxy or "", place, target, backend and upstream)
     # Enabling the check of a stopped node has succeeded; a note says when it takes effect.
     return _report_outage(ctx, result) if is_starting or not enable else Exit.OK
 
@@ -192,15 +191,6 @@ def _check_options(
         raise click.UsageError("--listen requires --enable")
     if not proxy and (describes_proxy or (site and not enable)):
         raise click.UsageError("--allow, --backend, --managed, --public and --site require --for")
-
-
-def _require_no_harm(ctx: CLIContext, proxy: str, site: probe_target.TLSProbeTarget) -> None:
-    if not ctx.yes and (harm := shared_port.find_harm(proxy, site.port)):
-        free = server_config.find_free_port()
-        raise ConflictError(
-            f"this site would break another one: {harm}",
-            hint=f"give it its own port with --site {site.host}:{free}, or add --yes to go ahead",
-        )
 
 
 def _require_reachable(ctx: CLIContext, place: proxy_container.ProxyLocation, address: str) -> None:
@@ -261,7 +251,7 @@ def _change_settings(
     values = _choose_settings(ctx, listen, site) if enable else {}
     change = change_settings(ctx, values or {"listen.check": None, "check.sites": None})
     print_settings_change_notes(ctx, change)
-    _update_socket_unit(ctx)
+    _update_units(ctx)
     return change
 
 
@@ -272,13 +262,13 @@ def _choose_settings(ctx: CLIContext, listen: str | None, site: str) -> dict[str
             hint="run this command on a host that is always up",
         )
     values: dict[str, object] = {"listen.check": _choose_address(ctx, listen)}
-    if site and site not in ctx.settings.check.sites:
-        values["check.sites"] = [*ctx.settings.check.sites, site]
+    if site:
+        values["check.sites"] = lambda saved: list(dict.fromkeys([*saved.check.sites, site]))
     return values
 
 
-def _update_socket_unit(ctx: CLIContext) -> None:
-    """The check works without this unit, so a failure is not an error."""
+def _update_units(ctx: CLIContext) -> None:
+    """The check works without these units, so a failure is not an error."""
     address = ctx.settings.listen.check
     unit = control.find_installed_systemd_unit(ctx.home)
     if unit is None or not unit.system:
@@ -287,8 +277,9 @@ def _update_socket_unit(ctx: CLIContext) -> None:
         with run_as_root_if_started_as_root() as is_root:
             if is_root:
                 check_socket.update(unit, address)
+                site_units.update(ctx.home)
     except (MeshError, OSError) as error:
-        ctx.screen.print_note(f"cannot update {check_socket.get_file(unit)}: {error}")
+        ctx.screen.print_note(f"cannot update the units for the check and its sites: {error}")
 
 
 def _parse_holders(texts: tuple[str, ...]) -> tuple[str, ...]:
@@ -337,9 +328,11 @@ def _get_address_for_proxy(address: str, gateway: str = "") -> str:
     return advertised_addresses.join_host_port(gateway or "127.0.0.1", port)
 
 
-def _list_endpoints(place: proxy_container.ProxyLocation, port: int) -> Sequence[str]:
+def _list_endpoints(proxy: str, place: proxy_container.ProxyLocation, port: int) -> tuple[str, ...]:
     """The host's nginx.conf says nothing about the addresses in a container's own network."""
-    return () if place.is_separate else server_config.list_nginx_endpoints(NGINX_CONFIG, port)
+    if proxy != "nginx" or place.is_separate:
+        return ()
+    return tuple(nginx_files.list_endpoints(NGINX_CONFIG, port))
 
 
 def _wait_until_serving(address: str, *, is_starting: bool) -> bool:
@@ -384,7 +377,7 @@ def _print_certificate_step(
     elif not service.exists:
         _print_host_steps(ctx, proxy, site, service, is_public=is_public)
     if is_public:
-        ctx.screen.print_note(proxy_configs.PUBLIC_ADVICE[proxy])
+        ctx.screen.print_note(kinds.TEMPLATES[proxy].public_advice)
 
 
 def _print_host_steps(
@@ -401,7 +394,7 @@ def _print_host_steps(
     if is_public:
         name = _make_private_name(ctx, label)
         add = ctx.format_command(f"cert add {label} --name {name} {options}")
-        ctx.screen.print_note(t"to deliver the CA certificates that verify clients: {add}")
+        ctx.screen.print_note(t"to add the service that has the site's list: {add}")
     else:
         host = listeners.choose_address(site.port, "127.0.0.1")
         probe = advertised_addresses.join_host_port(host, site.port).removeprefix("127.0.0.1:")
@@ -453,18 +446,12 @@ def _print_next_steps(
     proxy: str,
     site: probe_target.TLSProbeTarget,
     place: proxy_container.ProxyLocation,
-    *,
-    is_restricted: bool,
 ) -> None:
     is_hosts_nginx = proxy == "nginx" and not place.container
-    if is_hosts_nginx and server_config.is_taken_from_nginx(NGINX_CONFIG, site.port):
+    if is_hosts_nginx and nginx_files.is_port_taken(NGINX_CONFIG, site.port):
         ctx.screen.print_note(
             f"port {site.port} is in use, but not by a site in {NGINX_CONFIG}; for that nginx, "
             f"use --site {site.host}:{server_config.find_free_port()}"
-        )
-    if not is_restricted:
-        ctx.screen.print_note(
-            "every host and client certificate passes; to admit only some people, add --managed"
         )
     ctx.screen.print_note(
         f"if {proxy} already has a site for {site.host}, replace it with this one; do not keep both"
@@ -481,13 +468,6 @@ def _print_firewall_note(
     asked = address and _get_address_for_proxy(address, place.gateway)
     if advice := check_firewall.format_advice(asked):
         ctx.screen.print_note(advice)
-
-
-def _warn_of_ways_around(
-    ctx: CLIContext, site: probe_target.TLSProbeTarget, backend: str | None
-) -> None:
-    for way in shared_port.find_ways_around(site.host, site.port, backend):
-        ctx.screen.warn(ProblemCode.CHECK_AVOIDABLE, way, site.host)
 
 
 def _may_leave_host(address: str, place: proxy_container.ProxyLocation) -> bool:

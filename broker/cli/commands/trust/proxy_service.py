@@ -11,7 +11,6 @@ from broker.cli.context import CLIContext
 from broker.cli.node.certificates import read_leaf_summary, read_leaf_use
 from broker.cli.node.confirm_mesh_destruction import load_own_membership
 from broker.common.deploy.service import ServiceDescription, list_configs, read_request
-from broker.common.display.proxy_configs import get_certificate_directory, get_service_label
 from broker.common.errors import MeshError
 from broker.common.host import service_files
 from broker.common.settings.probe_target import TLSProbeTarget, parse_tls_probe_target
@@ -32,12 +31,12 @@ class ProxyService(NamedTuple):
 
 def choose(ctx: CLIContext, proxy: str, site: TLSProbeTarget, *, is_public: bool) -> ProxyService:
     """Return the service that delivers the site's files to this proxy, or else an unused label."""
-    usual = get_service_label(site.host, is_public=is_public)
+    usual = protected_sites.get_service_label(site.host, is_public=is_public)
     try:
         directory = service_files.find_directory(ctx.paths, load_own_membership(ctx).host)
         configs = sorted(list_configs(directory), key=lambda config: config.label != usual)
     except MeshError, OSError:
-        return ProxyService(usual, get_certificate_directory(usual))
+        return ProxyService(usual, _get_directory(usual))
     for config in configs:
         if is_public and not config.source:
             fits = config.label == usual
@@ -57,7 +56,7 @@ def choose(ctx: CLIContext, proxy: str, site: TLSProbeTarget, *, is_public: bool
                 is_public=config.source is not None,
             )
     label = _find_unused_label(usual, configs)
-    return ProxyService(label, get_certificate_directory(label))
+    return ProxyService(label, _get_directory(label))
 
 
 def _read_server_names(directory: Path, config: ServiceDescription) -> tuple[str, ...]:
@@ -87,5 +86,9 @@ def _find_unused_label(usual: str, configs: list[ServiceDescription]) -> str:
     return next(
         label
         for label in chain([usual], (f"{usual[:55]}-{number}" for number in count(2)))
-        if label not in labels and get_certificate_directory(label) not in places
+        if label not in labels and _get_directory(label) not in places
     )
+
+
+def _get_directory(label: str) -> str:
+    return f"/etc/ssl/certmesh/{label}"

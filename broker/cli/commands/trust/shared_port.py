@@ -6,24 +6,59 @@ from collections.abc import Iterator, Mapping
 from contextlib import closing, suppress
 from http import HTTPStatus
 
-from broker.common.host import addresses, listeners
+from broker.cli.commands.trust.proxy_container import ProxyLocation
+from broker.cli.context import CLIContext
+from broker.cli.node.privileges import run_as_root_if_started_as_root
+from broker.common.errors import ConflictError
+from broker.common.host import addresses, listeners, server_config
+from broker.common.proxy import ways_around
+from broker.common.proxy.survey import Survey
 from broker.common.settings.advertised_addresses import join_host_port, split_host_and_port
+from broker.common.settings.probe_target import TLSProbeTarget
 from broker.common.settings.validation import is_loopback
+from broker.wire.monitoring.problems import ProblemCode
 
 ADDRESSES_MAX = 8
 HTTP_PORT = 80
 TIMEOUT_S = 5.0
 
 
-def find_ways_around(name: str, port: int, backend: str | None) -> Iterator[str]:
-    """Describe how clients on the network may reach a site without passing its proxy."""
-    host, backend_port = split_host_and_port(backend) if backend else ("", 0)
-    if is_loopback(host) and (exposed := _list_exposed(backend_port)):
-        yield (
-            f"the application also listens on {join_host_port(exposed[0], backend_port)}, where "
-            "clients need no certificate; make it listen only on loopback"
+def require_no_harm(ctx: CLIContext, kind: str, place: ProxyLocation, site: TLSProbeTarget) -> None:
+    """Go by the proxy's configuration if it can be read, and otherwise by what the port answers."""
+    with run_as_root_if_started_as_root():
+        current = Survey().configurations.get((kind, place.container))
+    if current:
+        current.require_harmless_guard([site.host], place.port or site.port)
+    if not ctx.yes and (harm := find_harm(kind, site.port, is_read=current is not None)):
+        free = server_config.find_free_port()
+        raise ConflictError(
+            f"this site would break another one: {harm}",
+            hint=f"give it its own port with --site {site.host}:{free}, or add --yes to go ahead",
         )
-    for address in _list_exposed(HTTP_PORT) if HTTP_PORT not in {port, backend_port} else ():
+
+
+def warn_of_ways_around(
+    ctx: CLIContext, kind: str, place: ProxyLocation, site: TLSProbeTarget, backend: str | None
+) -> None:
+    """Only warn, because the command changes no proxy. The node reports a site that has any."""
+    ways = list(_iter_plain_http(site, backend))
+    with run_as_root_if_started_as_root():
+        survey = Survey()
+        current = survey.configurations.get((kind, place.container))
+        if backend and (current or not place.is_separate):
+            proxy = current.proxy if current else None
+            found = ways_around.iter_to_application(survey, "", proxy, backend, [site.host])
+            ways += [f"{way.detail}; {way.advice}" for way in found]
+    for way in ways:
+        ctx.screen.warn(ProblemCode.CHECK_AVOIDABLE, way, site.host)
+
+
+def _iter_plain_http(site: TLSProbeTarget, backend: str | None) -> Iterator[str]:
+    """Ask port 80, which may belong to a server whose configuration certmesh cannot read."""
+    name = site.host
+    if HTTP_PORT in {site.port, split_host_and_port(backend)[1] if backend else 0}:
+        return
+    for address in _list_exposed(HTTP_PORT):
         connection = http.client.HTTPConnection(address, HTTP_PORT, timeout=TIMEOUT_S)
         if _fetch_status(connection, {"Host": name}) in {HTTPStatus.OK, HTTPStatus.UNAUTHORIZED}:
             yield (
@@ -33,7 +68,7 @@ def find_ways_around(name: str, port: int, backend: str | None) -> Iterator[str]
             return
 
 
-def find_harm(proxy: str, port: int) -> str:
+def find_harm(proxy: str, port: int, *, is_read: bool = False) -> str:
     """Ask what listens on this machine's port, and return what would stop working, or ""."""
     for address in _list_addresses(port) if proxy in {"caddy", "nginx"} else ():
         endpoint = join_host_port(address, port)
@@ -48,7 +83,7 @@ def find_harm(proxy: str, port: int) -> str:
             plain = _fetch_status(http.client.HTTPConnection(endpoint, timeout=TIMEOUT_S))
             if plain not in (None, HTTPStatus.BAD_REQUEST):  # a TLS port answers with 400
                 return f"http://{endpoint} is in use, and a port cannot serve both HTTP and HTTPS"
-        elif proxy == "caddy" and status != HTTPStatus.MISDIRECTED_REQUEST:
+        elif proxy == "caddy" and not is_read and status != HTTPStatus.MISDIRECTED_REQUEST:
             return (
                 f"https://{endpoint} is in use, and Caddy refuses requests by IP address once any "
                 "site on the port requires a client certificate"

@@ -24,6 +24,7 @@ from broker.common.deploy.service import ServiceDescription
 from broker.common.duration import Duration
 from broker.common.errors import NotFoundError
 from broker.common.host import distro, listeners, server_config
+from broker.common.proxy import nginx_files
 from broker.common.sentences import Command, Sentence, Wording
 from broker.common.settings.probe_target import parse_tls_probe_target
 from broker.wire.hostname import is_dns_name
@@ -135,7 +136,7 @@ class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         dns_names = [n for n in names if is_dns_name(n.removeprefix("*."))] or [config.label]
         port = parse_tls_probe_target(config.probes[0] if config.probes else self.probe).port
         config_file = Path(self.config_file)
-        if self.syntax == "nginx" and server_config.is_taken_from_nginx(config_file, port):
+        if self.syntax == "nginx" and nginx_files.is_port_taken(config_file, port):
             free_port = server_config.find_free_port()
             return Instructions(
                 Sentence(
@@ -144,7 +145,7 @@ class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
                 ),
                 reason=f"Port {port} is already in use",
             )
-        endpoints = server_config.list_nginx_endpoints(config_file, port)
+        endpoints = nginx_files.list_endpoints(config_file, port)
         values = {
             "label": config.label,
             "directory": config.place,

@@ -7,7 +7,6 @@ from broker.cli.api import site_list
 from broker.cli.context import CLIContext
 from broker.cli.node.settings_change import change_settings
 from broker.cli.settings_backup import back_up_settings
-from broker.common.display.proxy_configs import get_service_label
 from broker.common.errors import MeshError
 from broker.common.sentences import Command, on_host
 from broker.common.settings.probe_target import parse_tls_probe_target
@@ -20,6 +19,12 @@ class Service(NamedTuple):
     label: str
     names: Sequence[str]
     probes: Sequence[str]
+
+
+def get_service_label(name: str, *, is_public: bool = False) -> str:
+    """Return the usual label of the service for a site that `trust check` prints."""
+    label = name.partition(".")[0]
+    return f"{label[:55]}-clients" if is_public else label
 
 
 def list_own(ctx: CLIContext, label: str, services: Sequence[Service]) -> list[str]:

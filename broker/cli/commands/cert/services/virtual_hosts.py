@@ -6,15 +6,15 @@ Any configuration that this module does not recognize counts as unsafe.
 """
 
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Literal, NamedTuple
 
 from broker.common.host.server_config import ConfigFile
+from broker.common.proxy import nginx_syntax
 from broker.wire.hostname import is_dns_name
 
 Syntax = Literal["nginx", "apache"]
-_NGINX_REFUSAL = re.compile(r"\bssl_reject_handshake\s+on\b|\A[^{}]*\breturn\s+444\b")
 _APACHE_SITE = re.compile(r"(?is)<VirtualHost\s+([^>]*)>(.*?)</VirtualHost>")
 
 
@@ -29,8 +29,10 @@ class Listener(NamedTuple):
 
 
 def list_listeners(syntax: Syntax, files: Sequence[ConfigFile], port: int) -> list[Listener]:
-    parse = _parse_nginx if syntax == "nginx" else _parse_apache
-    return [listener for file in files for listener in parse(file, port)]
+    if syntax == "nginx":
+        servers = _read_nginx(files)
+        return [listener for server in servers for listener in _describe_nginx(server, port)]
+    return [listener for file in files for listener in _parse_apache(file, port)]
 
 
 def can_add(sample: Path, listeners: Sequence[Listener], placeholders: Collection[Path]) -> bool:
@@ -56,8 +58,7 @@ def has_https_site(listeners: Sequence[Listener], name: str) -> bool:
 
 
 def list_nginx_names(files: Sequence[ConfigFile]) -> set[str]:
-    text = re.sub("[\"']", "", "\n".join(file.text for file in files)).lower()
-    return set(" ".join(re.findall(r"\bserver_name\s([^;]*)", text)).split())
+    return {name.lower() for server in _read_nginx(files) for name in server.names}
 
 
 def _keeps_default(sample: Path, listeners: list[Listener], placeholders: Collection[Path]) -> bool:
@@ -68,26 +69,28 @@ def _keeps_default(sample: Path, listeners: list[Listener], placeholders: Collec
     return first is not None and (first < sample or first in placeholders)
 
 
-def _parse_nginx(file: ConfigFile, port: int) -> list[Listener]:
-    listeners = []
-    for site in re.split(r"\bserver\s*\{", re.sub("[\"']", "", file.text)):
-        names = re.findall(r"\bserver_name\s([^;]*)", site)
-        is_selective = _are_explicit(names) or bool(_NGINX_REFUSAL.search(site))
-        for address, rest in re.findall(rf"\blisten\s+(?:([^\s;]*):)?{port}\b([^;]*)", site):
-            options = rest.split()
-            if "quic" in options:  # UDP, which has its own default
-                continue
-            is_https = "ssl" in options and "proxy_protocol" not in options
-            listeners.append(
-                Listener(
-                    file.path,
-                    "*" if address in {"", "0.0.0.0"} else address,  # noqa: S104 (not a bind)
-                    is_shareable=is_https and is_selective,
-                    is_default="default_server" in options,
-                    https_names=" ".join(names) if "ssl" in options else "",
-                )
+def _read_nginx(files: Sequence[ConfigFile]) -> list[nginx_syntax.Server]:
+    """Return the servers, including those of a `stream` block, which never share a port."""
+    if not files:
+        return []
+    layout = nginx_syntax.parse({str(file.path): file.text for file in files})
+    return [*layout.servers, *layout.streams]
+
+
+def _describe_nginx(server: nginx_syntax.Server, port: int) -> Iterator[Listener]:
+    own = server.directives
+    refuses_all = own.get("ssl_reject_handshake") == ["on"] or "444" in own.get("return", ())
+    is_selective = refuses_all or _are_explicit(server.names)
+    for listen in server.listens:
+        if listen.port == port:
+            options = listen.options
+            yield Listener(
+                Path(server.file),
+                listen.endpoint.rpartition(":")[0] or "*",
+                is_shareable="ssl" in options and "proxy_protocol" not in options and is_selective,
+                is_default="default_server" in options,
+                https_names=" ".join(server.names) if "ssl" in options else "",
             )
-    return listeners
 
 
 def _parse_apache(file: ConfigFile, port: int) -> list[Listener]:

@@ -41,7 +41,8 @@ def instruct(tmp_path, bound):  # noqa: ARG001 (hides this machine's ports)
     def build(program, site, *, name="wiki.lan", port=443, file="old.conf"):
         if site is not None:
             (tmp_path / "sites").mkdir()
-            (tmp_path / "sites" / file).write_text(site)
+            is_bare = program == "nginx" and "{" not in site
+            (tmp_path / "sites" / file).write_text(f"server {{ {site}\n}}" if is_bare else site)
             (tmp_path / "main").write_text(INCLUDES.get(program, site))
         preset = replace(presets.load("debian")[program], config_file=str(tmp_path / "main"))
         config = ServiceDescription("web", place="/tls", probes=(f"tcp://127.0.0.1:{port}",))
@@ -278,9 +279,12 @@ def test_nginx_site_listens_where_the_other_sites_do(instruct, bound, site, sock
 def instruct_beside(tmp_path, bound, monkeypatch):
     """Instructions for a server with Debian's layout, which is running if it has sites."""
     monkeypatch.setattr(listeners, "has_ipv6_loopback", lambda: True)
-    (tmp_path / "main").write_text("include conf.d/*.conf;\ninclude sites-enabled/*;")
+    includes = "include conf.d/*.conf;\ninclude sites-enabled/*;"
+    (tmp_path / "main").write_text(includes)
 
     def build(program, sites, label="web"):
+        if program == "nginx":
+            (tmp_path / "main").write_text(f"http {{ {includes} }}")
         for name, text in sites.items():
             (tmp_path / name).parent.mkdir(exist_ok=True)
             (tmp_path / name).write_text(text)

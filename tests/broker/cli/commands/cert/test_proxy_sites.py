@@ -1,5 +1,6 @@
 """The decisions behind `cert add --backend`. Real proxies are in tests/system/packaging."""
 
+import dataclasses
 import json
 from contextlib import nullcontext
 from ipaddress import ip_network
@@ -12,9 +13,6 @@ from msgspec.structs import replace
 
 from broker.cli.commands.cert.services import certs, changes, presets
 from broker.cli.commands.cert.services.sites import (
-    defaults,
-    guard,
-    messages,
     options,
     planning,
     publishing,
@@ -22,53 +20,26 @@ from broker.cli.commands.cert.services.sites import (
     transaction,
 )
 from broker.cli.doctor import services as doctor
-from broker.common.deploy import add_command, units
+from broker.common.deploy import add_command, container_lookup, units
 from broker.common.deploy.service import ServiceDescription
-from broker.common.display import proxy_configs
 from broker.common.errors import ConflictError, NameNotAllowedError, NotFoundError
-from broker.common.proxy import answers, nginx_syntax, process, site_records, templates
+from broker.common.proxy import (
+    answers,
+    kinds,
+    nginx_syntax,
+    process,
+    site_records,
+)
 from broker.common.proxy.caddy import Caddy
 from broker.common.proxy.configuration import Route
-from broker.common.proxy.nginx import Nginx
 from broker.common.proxy.site_records import SiteRecord, Trial
 from broker.common.runtime.exit_codes import Exit
 from broker.common.sentences import Command
-from broker.common.settings.sections import DEFAULT_NETWORKS
+from broker.common.settings.sections import DEFAULT_NETWORKS, Settings
 from broker.server.authority.names import shared_names
 from broker.server.monitoring.health import deployments
 from broker.wire.certificates.deployments import DeploymentReport
-
-SITE = templates.Site("wiki", ("wiki.local",), "127.0.0.1:3000", ("10.0.0.0/8",), "/etc/ssl/wiki")
-FILE = Path("/etc/nginx/conf.d/zz-certmesh-wiki.conf")
-MAIN = "events {}\nhttp {\n include conf.d/*.conf; # }\n include sites-enabled/*;\n}\n"
-GUARDED = SiteRecord(
-    "wiki", "/home", "", "nginx", str(FILE), "/p", SITE.names, SITE.backend, check="c:1"
-)
-
-
-def list_bypasses(current):
-    return [one.detail for one in current.iter_bypasses(GUARDED)]
-
-
-def make_proxy(kind, output, files=None, taken=()):
-    """Return a proxy on the host whose program prints `output`."""
-    return SimpleNamespace(
-        kind=kind,
-        title=kind,
-        container=None,
-        program=SimpleNamespace(pid="self"),
-        reload_command=[kind, "reload", "--force", "--config", "/etc/caddy/Caddyfile"],
-        run=lambda *_: output,
-        read=lambda path: (files or {}).get(str(path), ""),
-        translate=str,
-        is_port_taken=lambda port: port in taken,
-    )
-
-
-def load_nginx(site, path="conf.d/old.conf", **more):
-    files = {"nginx.conf": MAIN, path: site}
-    dump = "".join(f"# configuration file /etc/nginx/{k}:\n{v}\n" for k, v in files.items())
-    return Nginx(make_proxy("nginx", dump, **more))
+from tests.support.services.fake_proxies import FILE, MAIN, SITE, load_nginx, make_proxy
 
 
 def load_caddy(host, **more):
@@ -115,7 +86,8 @@ def test_backend_is_stored_as_host_and_port(given, stored):
 )
 @pytest.mark.usefixtures("real_broker")
 def test_bad_options_are_a_usage_error(certmesh, arguments):
-    assert certmesh("cert", "add", "wiki", *arguments).status == Exit.USAGE
+    audience = ("--allow", "everyone") if "--backend" in arguments else ()
+    assert certmesh("cert", "add", "wiki", *audience, *arguments).status == Exit.USAGE
 
 
 @pytest.mark.usefixtures("real_broker")
@@ -127,9 +99,9 @@ def test_default_name_follows_the_host_domain(certmesh, monkeypatch):
         raise ConflictError("enough")
 
     monkeypatch.setattr("broker.cli.commands.cert.services.sites.defaults.fill_in", choose)
-    certmesh("cert", "add", "wiki", "--backend", "3000")
+    certmesh("cert", "add", "wiki", "--backend", "3000", "--allow", "everyone")
     assert certmesh("ca", "policy", "set", "host_domain=home.arpa", "--yes").status == Exit.OK
-    certmesh("cert", "add", "wiki", "--backend", "3000")
+    certmesh("cert", "add", "wiki", "--backend", "3000", "--allow", "everyone")
     assert names == ["wiki.local", "wiki.home.arpa"]
 
 
@@ -198,8 +170,11 @@ def test_nginx_port_of_a_stream_is_refused():
 def test_nginx_never_resolves_a_backend_while_it_loads():
     files = {"/etc/hosts": "::1 nas\n10.0.0.4 a nas", "/etc/resolv.conf": "nameserver fd00::1"}
     nginx = load_nginx("", files=files)
-    assert "http://10.0.0.4:80;" in nginx.plan(SITE._replace(backend="nas:80"), FILE, ()).text
-    text = nginx.plan(SITE._replace(backend="app:80"), FILE, ()).text
+    assert (
+        "http://10.0.0.4:80;"
+        in nginx.plan(dataclasses.replace(SITE, backend="nas:80"), FILE, ()).text
+    )
+    text = nginx.plan(dataclasses.replace(SITE, backend="app:80"), FILE, ()).text
     assert "resolver [fd00::1]:53" in text
     assert "http://app" not in text
 
@@ -267,7 +242,10 @@ def test_replaced_machine_needs_no_reload_command_for_a_container():
     config = replace(config, backend="app:80", networks=("any",))
     assert (config.setup.backend, config.setup.has_command) == ("app:80", False)
     line = " ".join(add_command.list_words(config.entered))
-    assert line == "cert add wiki --backend app:80 --network any --container docker:proxy"
+    assert (
+        line
+        == "cert add wiki --backend app:80 --network any --allow everyone --container docker:proxy"
+    )
 
 
 @pytest.fixture
@@ -288,7 +266,8 @@ def sites(monkeypatch, tmp_path):
 
 
 def render(label, https, http):
-    return templates.render_nginx(SITE._replace(label=label), "own/*.conf", https, http, ())
+    site = dataclasses.replace(SITE, label=label, https=tuple(https), http=tuple(http))
+    return kinds.TEMPLATES["nginx"].render(site)
 
 
 def write_users_site(sites, listens):
@@ -299,11 +278,9 @@ def check_sites(monkeypatch, sites):
     configs = [ServiceDescription(one.label, backend=one.backend) for one in sites]
     monkeypatch.setattr(doctor, "_read_configs", lambda _: configs)
     monkeypatch.setattr(doctor, "run_as_root_if_started_as_root", lambda: nullcontext(True))
-    node = SimpleNamespace(
-        cli=SimpleNamespace(home="/home"),
-        format_command=Command,
-        find_stale_sites=stale_addresses.find,
-    )
+    monkeypatch.setattr(container_lookup, "list_all", lambda _: ())
+    cli = SimpleNamespace(home="/home", format_command=Command)
+    node = SimpleNamespace(cli=cli, settings=Settings())
     return [(one.state, str(one.hint)) for one in doctor.check_sites(node)]
 
 
@@ -373,7 +350,8 @@ def test_command_of_a_site_suits_either_proxy(proxy):
         probes=(preset.probe,),
         crl_reload=False,
     )
-    assert " ".join(add_command.list_words(config.entered)) == "cert add wiki --backend app:80"
+    line = " ".join(add_command.list_words(config.entered))
+    assert line == "cert add wiki --backend app:80 --allow everyone"
     assert "--user" in add_command.list_words(replace(config, user="www").entered)
 
 
@@ -409,83 +387,6 @@ def test_kill_while_a_name_is_added_leaves_the_command_and_the_probes(monkeypatc
     assert service.read_config() == config
 
 
-@pytest.mark.parametrize(
-    ("before", "inside", "is_found"),
-    [
-        ("", "proxy_pass http://127.0.0.1:3000;", True),
-        ("", "if ($a) { proxy_pass http://LOCALHOST:3000/x; }", True),
-        ("", "set $app [::1]:3000; proxy_pass http://$app$request_uri;", True),
-        ("upstream app { server localhost:3000 weight=2; }", "proxy_pass http://app/;", True),
-        ("upstream app { server localhost:3001; }", "proxy_pass http://app;", False),
-        ("", "proxy_pass http://10.0.0.9:3000;", False),
-    ],
-)
-def test_other_nginx_site_for_the_backend_is_found(before, inside, is_found):
-    current = load_nginx(f"{before} server {{ server_name old.lan; location / {{ {inside} }} }}")
-    assert ["old.lan" in one for one in list_bypasses(current)] == [True] * is_found
-    plan = planning.Plan(current, GUARDED, GUARDED, Trial(""))
-    current.proxy.has_own_network = True
-    ctx = Mock()
-    guard.warn_of_bypasses(ctx, plan)
-    assert ctx.screen.warn.called == is_found
-    assert ("only this host" in messages._describe_exposure(plan)) != is_found
-
-
-@pytest.mark.parametrize(
-    ("label", "check", "listens", "count"),
-    [
-        ("wiki", "c:1", ["443"], 0),
-        ("wiki", "", ["443"], 1),
-        ("wiki-old", "c:1", ["443"], 1),
-        ("old", "", ["127.0.0.1:443", "[::1]:443", "localhost:443"], 0),
-        ("old", "", ["127.0.0.1:443", "[::]:443"], 1),
-    ],
-)
-def test_site_that_others_reach_must_ask_for_the_same_list(label, check, listens, count):
-    text = templates.render_nginx(SITE._replace(label=label, check=check), "/x", listens, [], [])
-    assert len(list_bypasses(load_nginx(text))) == count
-
-
-PASS = "proxy_pass http://app;"
-HOST = "proxy_set_header Host $host;"
-
-
-@pytest.mark.parametrize(
-    ("inside", "states"),
-    [
-        (PASS, []),
-        (HOST, []),
-        (f"{PASS} {HOST}", ["fail"]),
-        (f"if ($a) {{ {PASS} }} {HOST}", ["fail"]),
-        (f"location /x/y {{ {PASS} }} {HOST}", ["fail"]),
-        (f"location /x/y {{ {HOST} }} {PASS}", []),
-        (f"{PASS} {HOST} {templates.NGINX_USER_LINES}", []),
-        (f"{PASS} auth_request off;", ["warn"]),
-        (f"{PASS} satisfy any;", ["warn"]),
-        ("internal; auth_request off;", []),
-    ],
-)
-def test_doctor_names_a_location_that_drops_the_guard(inside, states):
-    text = templates.render_nginx(SITE._replace(check="c:1"), "/x", ["443"], [], [])
-    text = text.replace("include /x;", f"location /x/ {{ {inside} }}")
-    current = load_nginx(text, f"conf.d/{FILE.name}")
-    node = SimpleNamespace(find_bypasses=lambda _: current.iter_bypasses(GUARDED))
-    live = replace(GUARDED, file=__file__, text="x")
-    assert [one.state for one in doctor._check_bypasses(node, [live])] == states
-    assert not list_bypasses(load_nginx(text))  # the same lines in another site
-
-
-@pytest.mark.parametrize(("old_check", "needs_attention"), [("", True), ("c:1", False)])
-def test_new_guard_with_a_way_around_needs_attention(monkeypatch, old_check, needs_attention):
-    known, late = (site_records.Bypass(one, "") for one in ("site", "location"))
-    monkeypatch.setattr(guard, "find_bypasses", lambda _: [known, late])
-    plan = planning.Plan(None, replace(GUARDED, text="x", check=old_check), GUARDED, Trial(""))
-    ctx = Mock()
-    result = changes.SiteResult((), "nginx", "app:80", "/f", is_changed=True)
-    assert guard.add_bypasses(ctx, plan, result, [known]).is_avoidable == needs_attention
-    assert ctx.screen.warn.call_count == 1
-
-
 def test_edited_site_that_admits_everyone_shows_its_difference(monkeypatch, sites):
     monkeypatch.setattr(transaction, "require_refusal", Mock(side_effect=process.ProxyError("200")))
     Path(sites[0].file).write_text(f"{sites[0].text}# mine")
@@ -495,35 +396,11 @@ def test_edited_site_that_admits_everyone_shows_its_difference(monkeypatch, site
     ctx.screen.print_note.assert_any_call("+# mine")
 
 
-def test_only_a_missing_certificate_is_added_without_its_site(monkeypatch, sites, tmp_path):
-    monkeypatch.setattr(defaults, "run_as_root_if_started_as_root", lambda: nullcontext(True))
-    site_records.save(replace(sites[0], place=str(tmp_path)))
-    ctx = Mock(home="/home", format_command=str)
-    defaults.require_no_site(ctx, "tv", str(tmp_path), dry_run=False)
-    assert site_records.read("tv")
-    (tmp_path / "key.pem").touch()
-    for place in (str(tmp_path), "/elsewhere"):
-        with pytest.raises(ConflictError):
-            defaults.require_no_site(ctx, "tv", place, dry_run=False)
-
-
-@pytest.mark.parametrize(("listen", "count"), [(":443", 1), ("127.0.0.1:443", 0)])
-def test_other_caddy_site_for_the_backend_is_found(listen, count):
-    routes = [
-        {"match": [{"host": [name]}], "handle": [{"upstreams": [{"dial": dial}]}]}
-        for name, dial in (("a.lan", ":3000"), ("b.lan", "localhost:3000"), ("c.lan", ":30001"))
-    ]
-    adapted = {"apps": {"http": {"servers": {"srv0": {"listen": [listen], "routes": routes}}}}}
-    current = Caddy(make_proxy("caddy", json.dumps(adapted)))
-    assert ["passes a.lan, b.lan to" in one for one in list_bypasses(current)] == [True] * count
-
-
 def test_locations_of_the_user_inherit_the_headers():
-    written = templates.render_nginx(SITE._replace(check="c:1"), "/x", ["443"], [], [])
-    printed = proxy_configs.render(
-        "nginx", name="a.lan", port=443, backend="b:1", check="c:1", permitted=()
-    )
-    for text in (written, printed):
+    for extras in ("/x", ""):
+        text = kinds.TEMPLATES["nginx"].render(
+            dataclasses.replace(SITE, check="c:1", extras=extras)
+        )
         assert "proxy_set_header Remote-User $certmesh_user;" in text.partition("location / {")[0]
         assert "proxy_set_header" not in text.partition("location / {")[2].partition("location")[0]
 
@@ -533,10 +410,8 @@ def test_file_without_a_record_is_adopted_only_unedited_and_with_its_guard(
     monkeypatch, tmp_path, proxy
 ):
     monkeypatch.setattr(site_records, "DIRECTORY", tmp_path)
-    site = SITE._replace(check="c:1", names=("wiki.local", "wiki.lan"))
-    text = templates.render_caddy(site, "/x", [], [])
-    if proxy == "nginx":
-        text = templates.render_nginx(site, "/x", ["443"], ["80"], [])
+    site = dataclasses.replace(SITE, check="c:1", names=("wiki.local", "wiki.lan"))
+    text = kinds.TEMPLATES[proxy].render(site)
     file = tmp_path / "site"
     file.write_text(text)
     current = Mock(proxy=make_proxy(proxy, ""), choose_file=lambda _: file)

@@ -1,5 +1,6 @@
 """The decisions behind `cert add --allow`. Real proxies are in tests/system/packaging."""
 
+import dataclasses
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -8,18 +9,18 @@ from msgspec.structs import replace
 
 from broker.cli.api import site_list
 from broker.cli.commands.cert.services import protected_sites
-from broker.cli.commands.cert.services.changes import SiteResult
-from broker.cli.commands.cert.services.sites import guard, listing, planning, transaction
+from broker.cli.commands.cert.services.sites import guard, planning, transaction
 from broker.cli.node import settings_change
 from broker.common.deploy import add_command
 from broker.common.deploy.service import ServiceDescription
 from broker.common.errors import ConflictError, PeerUnreachableError
-from broker.common.proxy import answers, site_records, templates
+from broker.common.proxy import answers, nginx_template, site_records
 from broker.common.proxy.site_records import SiteRecord, Trial
 from broker.common.runtime.exit_codes import Exit
 from broker.wire.people.sites import Visitor
 from broker.wire.reasons import Reason
 from tests.support.mesh.site_lists import add_site, list_sites, make_device
+from tests.support.services.fake_proxies import SITE
 
 CHECK = "127.0.0.1:7646"
 CONFIG = ServiceDescription("wiki", backend="127.0.0.1:3000", has_list=True)
@@ -127,9 +128,10 @@ def test_taking_the_check_from_a_site_asks_first(ctx, monkeypatch, record, after
 
 
 def test_correcting_the_addresses_keeps_the_guard():
-    site = templates.Site("wiki", OPEN.names, "app:80", (), "/p", check=CHECK)
-    texts = [templates.render_nginx(site, "/x", [one], [], []) for one in ("443", "10.0.0.1:443")]
-    assert templates.replace_endpoints(texts[0], ["10.0.0.1:443"], []) == texts[1]
+    site = dataclasses.replace(SITE, check=CHECK)
+    render = nginx_template.NginxTemplate().render
+    texts = [render(dataclasses.replace(site, https=(one,))) for one in ("443", "10.0.0.1:443")]
+    assert nginx_template.replace_endpoints(texts[0], ["10.0.0.1:443"], []) == texts[1]
     assert f"{CHECK}/check/nginx/site:wiki;" in texts[1]
 
 
@@ -144,23 +146,6 @@ def test_advice_covers_missing_names_and_unconfirmed_devices():
         "person allow 'ben lee' wiki@nas",
         "person assign ipad anna",
     ]
-
-
-@pytest.mark.parametrize(
-    ("old", "asked", "differs"),
-    [
-        (OPEN, ("ben",), True),
-        (OPEN, ("anna", "ben"), True),
-        (OPEN, ("Anna",), False),
-        (OPEN, ("none",), False),
-        (GUARDED, ("ben",), False),
-    ],
-)
-def test_new_guard_with_another_list_needs_attention(ctx, old, asked, differs):
-    ctx.create_api_client().post().visitors = (Visitor("anna"),)
-    result = SiteResult((), "nginx", "app:80", "/f", is_changed=True)
-    plan = planning.Plan(None, old, GUARDED, Trial("y"))
-    assert listing.add_list(ctx, plan, result, "nas", asked).has_other_list == differs
 
 
 def test_removing_a_service_empties_its_list(real_mesh, certmesh):

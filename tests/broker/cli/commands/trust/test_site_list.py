@@ -5,6 +5,7 @@ import pytest
 from broker.cli.api import site_list
 from broker.cli.commands.cert.services import admin
 from broker.cli.commands.trust import proxy_service
+from broker.common.runtime.exit_codes import Exit
 from broker.wire.people.sites import SitesView
 from tests.support.mesh.site_lists import add_service, add_site, allow, make_device
 
@@ -53,3 +54,22 @@ def test_site_of_the_user_shows_its_list_on_its_host(
     assert "admits" in certmesh("cert", "show", "wiki").out
     assert certmesh("cert", "show", "wiki", "--json").body["admitted"] == ["anna"]
     assert certmesh("cert", "show", "db", "--json").body["admitted"] is None
+
+
+@pytest.mark.parametrize("proxy", ["caddy", "nginx", "traefik"])
+@pytest.mark.usefixtures("real_mesh")
+def test_site_asks_for_its_list_unless_everyone_is_chosen(certmesh, proxy):
+    command = ("trust", "check", "--for", proxy, "--site", "files.local:1")
+    plain = certmesh(*command)
+    assert f"/check/{proxy}/site:files" in plain.out
+    assert plain.out == certmesh(*command, "--managed").out
+    assert "--managed is the default" in plain.err
+    opened = certmesh(*command, "--allow", "everyone")
+    assert (opened.status, f"/check/{proxy}/" in opened.out) == (Exit.OK, False)
+    assert certmesh(*command, "--allow", "everyone,phone").status == Exit.USAGE
+
+
+def test_holder_called_everyone_opens_no_site(certmesh, real_mesh):
+    make_device(real_mesh["atlas"], "everyone")
+    assert certmesh(*CHECK, "--allow", "everyone").status == Exit.CONFLICT
+    assert "/check/caddy/everyone" in certmesh(*CHECK, "--allow", "Everyone").out

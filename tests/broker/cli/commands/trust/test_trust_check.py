@@ -8,8 +8,8 @@ import pytest
 from msgspec.structs import replace
 
 from broker.cli.commands.trust import shared_port
-from broker.common.display import proxy_configs
 from broker.common.host import listeners
+from broker.common.proxy import kinds, templates
 from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.paths import Paths
 from broker.common.settings.loading import load_settings
@@ -134,8 +134,9 @@ def test_no_site_is_printed_for_a_port_that_serves_plain_http(
 
 
 def test_nginx_site_listens_wherever_the_port_does():
-    site = {"name": "a.lan", "port": 443, "backend": "b", "check": "c", "permitted": ()}
-    text = proxy_configs.render("nginx", **site, endpoints=("192.0.2.1:443", "[::]:443"))
+    https = ("192.0.2.1:443", "[::]:443")
+    site = templates.Site(label="a", names=("a.lan",), backend="b", place="/p", https=https)
+    text = kinds.TEMPLATES["nginx"].render(site)
     assert "{\n    listen 192.0.2.1:443 ssl;\n    listen [::]:443 ssl;\n    server_name" in text
 
 
@@ -149,6 +150,8 @@ def test_way_around_the_proxy_is_reported(certmesh, monkeypatch, way, is_exposed
         monkeypatch.setattr(shared_port, "HTTP_PORT", port if way == "http" else 3)
         if is_exposed:  # the test listens only on loopback, so its address stands in for the LAN's
             monkeypatch.setattr(shared_port, "_list_exposed", shared_port._list_addresses)
+            bound = {port: [ip_address("::")]} if way == "backend" else listeners.list_by_port()
+            monkeypatch.setattr(listeners, "list_by_port", lambda *_: bound)
         body = certmesh(*CHECK, "--for", "caddy", *options, "--json").body
     assert [one["code"] for one in body.get("problems", ())] == ["check.avoidable"] * count
 

@@ -1,17 +1,11 @@
-"""Connect a site with `--allow` to this host's check, which admits whom the mesh lists.
-
-The proxy only makes the client prove that it has a certificate's key. The check verifies the rest,
-so the site reads no CA file, and needs neither a change nor a reload in a rollover.
-"""
+"""Connect a site with `--allow` to this host's check, which admits whom the mesh lists."""
 
 from contextlib import suppress
-from http import HTTPStatus
 
 import click
 
 from broker.cli.api import site_list
-from broker.cli.commands.cert.services.changes import SiteResult
-from broker.cli.commands.cert.services.sites import options, transaction
+from broker.cli.commands.cert.services.sites import options
 from broker.cli.commands.cert.services.sites.planning import Plan
 from broker.cli.context import CLIContext
 from broker.cli.node import container_gateway
@@ -22,10 +16,8 @@ from broker.common import path_checks
 from broker.common.deploy import containers
 from broker.common.deploy.service import ServiceDescription
 from broker.common.errors import ConflictError, MeshError
-from broker.common.proxy import answers, process, site_records
-from broker.common.proxy.configuration import Configuration, Route
+from broker.common.proxy import site_records
 from broker.common.proxy.process import Proxy
-from broker.common.proxy.site_records import Bypass, SiteRecord
 from broker.common.proxy.templates import HTTPS_PORT
 from broker.common.sentences import with_sudo
 from broker.common.settings.advertised_addresses import (
@@ -35,7 +27,6 @@ from broker.common.settings.advertised_addresses import (
 )
 from broker.common.settings.validation import is_loopback
 from broker.wire.certificates.deployments import DEFAULT_CHECK_ADDRESS
-from broker.wire.monitoring.problems import ProblemCode
 
 
 def choose_address(ctx: CLIContext, proxy: Proxy, config: ServiceDescription) -> str:
@@ -82,58 +73,12 @@ def preview(ctx: CLIContext, plan: Plan, allowed: tuple[str, ...]) -> str:
     """Refuse unknown names and harm to other sites, and return the sentences for the question."""
     if not plan.starts_list:
         return ""
-    with run_as_root_if_started_as_root():
-        _require_no_harm(plan.current)
+    plan.current.require_harmless_guard(plan.new.names, HTTPS_PORT)
     visitors = site_list.start(ctx.create_api_client(), plan.new.label, allowed, dry_run=True)
     remark = f" The list has {site_list.describe(visitors)}."
     if not ctx.settings.listen.check:
         remark += f" This turns on the host's revocation check, at {plan.new.check}."
     return remark
-
-
-def _require_no_harm(current: Configuration) -> None:
-    proxy = current.proxy
-    if proxy.kind != "caddy" or current.mentions('"strict_sni_host": false'):
-        return
-    questions = answers.list_questions(proxy, [Route("", HTTPS_PORT, is_tls=True)])
-    statuses = {answer.status for answer in answers.ask_all(proxy, questions).values()}
-    if statuses - {0, HTTPStatus.MISDIRECTED_REQUEST}:
-        raise ConflictError(
-            f"{proxy.title} answers HTTPS requests by IP address, and would refuse them once any "
-            "site asks for a client certificate; nothing was changed",
-            hint="give the site that does so a name or another port; or, if none of your own sites "
-            "will use client_auth, put strict_sni_host insecure_off in the global servers block",
-        )
-
-
-def find_bypasses(site: SiteRecord) -> list[Bypass]:
-    """Return the ways around a written site's list. Call this as root."""
-    with suppress(MeshError, OSError):  # other checks report a proxy that is not well
-        if proxy := process.find(site.proxy, site.container, site.engine):
-            return list(transaction.load(proxy).iter_bypasses(site))
-    return []
-
-
-def warn_of_bypasses(ctx: CLIContext, plan: Plan) -> list[Bypass]:
-    """Warn of those that are known before the site is written, and return them."""
-    found = list(plan.current.iter_bypasses(plan.new, plan.old.names)) if plan.new.check else []
-    for bypass in found:
-        _warn(ctx, plan, bypass)
-    return found
-
-
-def add_bypasses(ctx: CLIContext, plan: Plan, site: SiteResult, known: list[Bypass]) -> SiteResult:
-    """Look again, because nginx reads the user's lines only once it has the site."""
-    with run_as_root_if_started_as_root():
-        found = find_bypasses(plan.new) if plan.new.check else []
-    for bypass in found:
-        if bypass not in known:
-            _warn(ctx, plan, bypass)
-    return site._replace(is_avoidable=plan.starts_list and bool(found))
-
-
-def _warn(ctx: CLIContext, plan: Plan, bypass: Bypass) -> None:
-    ctx.screen.warn(ProblemCode.CHECK_AVOIDABLE, f"{bypass.detail}; {bypass.hint}", plan.new.label)
 
 
 def prepare(ctx: CLIContext, plan: Plan, allowed: tuple[str, ...]) -> None:

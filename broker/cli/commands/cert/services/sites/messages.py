@@ -5,24 +5,22 @@ import shlex
 import socket
 from contextlib import suppress
 from http import HTTPStatus
-from ipaddress import ip_network
 from pathlib import Path
 
-from broker.cli.commands.cert.services.changes import SiteResult
 from broker.cli.commands.cert.services.container import SELINUX
 from broker.cli.commands.cert.services.sites import options
 from broker.cli.commands.cert.services.sites.planning import Plan
 from broker.cli.context import CLIContext
 from broker.common import path_checks
-from broker.common.host import listeners
-from broker.common.proxy import answers, nginx, templates
+from broker.common.proxy import answers, kinds, nginx, nginx_template
 from broker.common.proxy.configuration import Configuration, Route
 from broker.common.proxy.process import Proxy
 from broker.common.proxy.site_records import SiteRecord
+from broker.common.proxy.survey import Survey
 from broker.common.proxy.templates import HTTPS_PORT
 from broker.common.runtime.exit_codes import Exit
-from broker.common.sentences import Command, Sentence, Wording, with_sudo
-from broker.common.settings.advertised_addresses import join_host_port, split_host_and_port
+from broker.common.sentences import Command, Sentence, Wording
+from broker.common.settings.advertised_addresses import split_host_and_port
 from broker.common.settings.validation import is_loopback
 from broker.wire.monitoring.problems import ProblemCode
 
@@ -39,12 +37,11 @@ def list_missing_setup(current: Configuration) -> str:
     if not proxy.translate(shared):
         volume = f"{shared}:{shared}:{'ro,z' if path_checks.exists(SELINUX) else 'ro'}"
         compose += f"volumes:\n  - {json.dumps(volume)}\n"
-    if not proxy.find_public_port():
-        compose += 'ports:\n  - "443:443"\n'
+    if not proxy.find_public_port():  # Docker would relay IPv6 clients from a private address
+        compose += 'ports:\n  - "0.0.0.0:443:443"\n'
     lines = f"# In its Compose file, or with -v and -p:\n{compose}" if compose else ""
     if include := current.find_missing_include():
-        where = "its Caddyfile" if proxy.kind == "caddy" else "the http block of its nginx.conf"
-        lines += f"# At the end of {where}:\n{include}\n"
+        lines += f"# At the end of {current.include_place}:\n{include}\n"
     return lines
 
 
@@ -71,28 +68,27 @@ def _describe_recreation(proxy: Proxy) -> str:
     return f"run {shlex.join(words)} in its project's directory"
 
 
-def print_dry_run(ctx: CLIContext, plan: Plan, remark: str) -> int:
+def print_dry_run(ctx: CLIContext, plan: Plan, remark: Wording) -> int:
     new = plan.new
     if ctx.json:
         payload = {"service": new.label, "file": new.file, "text": plan.trial.text}
         payload |= {"settings": plan.trial.import_line.strip()}
         ctx.screen.print_json(SCHEMA, payload | {"changed": plan.is_needed, "dry_run": True})
         return Exit.OK
-    ctx.screen.print_note(_describe_exposure(plan) + remark)
+    ctx.screen.print_note(remark)
     action = f"would write {_describe_change(plan)}" if plan.is_needed else f"would keep {new.file}"
     ctx.screen.print_note(f"{action}:")
     ctx.screen.print_multiline(plan.trial.text.expandtabs(4))
     return Exit.OK
 
 
-def confirm(ctx: CLIContext, plan: Plan, remark: str) -> None:
-    ctx.screen.print_note(_describe_exposure(plan) + remark)
+def confirm(ctx: CLIContext, plan: Plan, remark: Wording) -> None:
+    ctx.screen.print_note(remark)
     ctx.confirm(f"Write {_describe_change(plan)}?")
 
 
 def describe_reload(proxy: Proxy) -> str:
-    cost = ", which closes its open WebSockets" if proxy.kind == "caddy" else ""
-    return f"reload {proxy.title}{cost}"
+    return f"reload {proxy.title}{kinds.READERS[proxy.kind].describe_reload_cost()}"
 
 
 def _describe_change(plan: Plan) -> str:
@@ -101,22 +97,18 @@ def _describe_change(plan: Plan) -> str:
     return f"{plan.new.file}{append} and {describe_reload(plan.current.proxy)}"
 
 
-def _describe_exposure(plan: Plan) -> Wording:
+def describe_exposure(plan: Plan, survey: Survey) -> Wording:
     site = plan.new
     who = f"on {', '.join(site.networks) or 'your private networks'}"
     if site.networks == options.ANY:
         who = "who can connect to this host, also from the internet,"
     if site.check:
         who = f"who is on the site's list and {who}"
-    is_hidden = is_loopback(split_host_and_port(site.backend)[0])
-    is_hidden &= not _find_other_listener(plan.current.proxy, site.backend)
-    is_hidden &= not plan.old.text or plan.old.backend != site.backend
-    is_hidden &= not plan.current.find_forwarders(site.backend)
-    now = ", which only this host can reach now" if is_hidden else ""
+    now = ", which only this host can reach now" if _is_hidden(plan, survey) else ""
     text: Wording = f"This lets everyone {who} reach {site.backend}{now}."
     if plan.old.check and not site.check:
         text += " The site no longer asks for a client certificate, and its list does not apply."
-    if copied := sorted(filter(nginx.has_address, templates.read_endpoints(plan.trial.text))):
+    if copied := sorted(filter(nginx.has_address, nginx_template.read_endpoints(plan.trial.text))):
         text += Sentence(
             t" Like your sites, it listens on {', '.join(copied)}; if you change that in them, "
             t"run {Command(f'certmesh cert edit {site.label}')}, or they may stop answering."
@@ -124,32 +116,14 @@ def _describe_exposure(plan: Plan) -> Wording:
     return text
 
 
-def _find_other_listener(proxy: Proxy, backend: str) -> str:
-    """Return where an application on this host also listens for other machines, or ""."""
-    host, port = split_host_and_port(backend)
-    bound = (
-        listeners.list_addresses(port) if is_loopback(host) and not proxy.has_own_network else []
-    )
-    return next((join_host_port(str(one), port) for one in bound if not one.is_loopback), "")
-
-
-def add_relay_remark(
-    ctx: CLIContext, proxy: Proxy, site: SiteRecord, admitted: tuple[str, ...], result: SiteResult
-) -> SiteResult:
-    """Say so if the site cannot tell its clients apart, and so admits all of them or none."""
-    if not admitted or (relay := answers.find_relay(proxy, site.names[0])) is None:
-        return result
-    is_refused = not any(relay in ip_network(network) for network in admitted)
-    effect = "refuses every client" if is_refused else "admits every client, from any network"
-    if site.check and not is_refused:
-        effect = "admits those on its list from any network"
-    remark = (
-        f"{proxy.title} sees all clients as {relay}, because {Path(proxy.engine).name} relays its "
-        f"port, so the site {effect}; let a rootful engine manage the firewall, or give the "
-        "container the host's network; to admit everyone on purpose, run: "
-        + with_sudo(ctx.format_command(f"cert edit {site.label} --network any"))
-    )
-    return result._replace(remarks=(*result.remarks, remark), refuses_all=is_refused)
+def _is_hidden(plan: Plan, survey: Survey) -> bool:
+    """Return whether nothing but this site will let other machines reach the application."""
+    backend = plan.new.backend
+    if not is_loopback(split_host_and_port(backend)[0]):
+        return False
+    application = survey.locate(plan.current.proxy, backend)
+    links = survey.list_links(application)
+    return application.exposure is None and all(link.site.is_local for link in links)
 
 
 def _is_listening(backend: str) -> bool:
@@ -168,7 +142,4 @@ def list_remarks(proxy: Proxy, site: SiteRecord) -> tuple[str, ...]:
         is_down = not _is_listening(site.backend)
     if is_down:
         return (f"nothing answers {proxy.title} at {site.backend}; start the application there",)
-    if other := _find_other_listener(proxy, site.backend):
-        risk = f"the application also listens on {other}, where clients reach it without HTTPS"
-        return (f"{risk}; make it listen only on 127.0.0.1",)
     return ()

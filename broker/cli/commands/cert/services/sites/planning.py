@@ -17,7 +17,7 @@ from broker.common import path_checks
 from broker.common.deploy import add_command
 from broker.common.deploy.service import ServiceDescription
 from broker.common.errors import ConflictError
-from broker.common.proxy import process, site_records, templates
+from broker.common.proxy import kinds, process, site_records, templates
 from broker.common.proxy.configuration import Configuration
 from broker.common.proxy.process import Proxy, ProxyError
 from broker.common.proxy.site_records import SiteRecord, Trial
@@ -25,6 +25,7 @@ from broker.common.proxy.templates import HTTP_PORT, HTTPS_PORT, Site
 from broker.common.sentences import Command, with_sudo
 from broker.common.settings.advertised_addresses import split_host_and_port
 from broker.common.settings.validation import is_loopback
+from broker.wire.hosts.replacement import EVERYONE
 
 _PLAIN_PATH = re.compile(r"/[A-Za-z0-9/._@+-]+")
 
@@ -44,6 +45,10 @@ class Plan(NamedTuple):
         return is_missing or self.trial.text != self.old.text
 
     @property
+    def change(self) -> transaction.Change:
+        return transaction.Change(self.old, self.new, self.trial)
+
+    @property
     def starts_list(self) -> bool:
         """Whether this change makes the site ask for a list. No other may send names."""
         return bool(self.new.check) and (self.is_adopted or not (self.old.text and self.old.check))
@@ -52,14 +57,16 @@ class Plan(NamedTuple):
 def inspect(config: ServiceDescription) -> Configuration:
     """Return the configuration of the proxy that a service reloads."""
     if not config.container and (config.server not in process.KINDS or "@" in config.unit):
+        audience = add_command.NOBODY if config.has_list else EVERYONE
+        add = f"certmesh cert add {config.label} --backend {config.backend} --allow {audience}"
         raise UsageError(
             t"a site needs {config.label} to reload nginx or Caddy; to set that up, use "
-            t"{Command(f'certmesh cert add {config.label} --backend {config.backend}')}"
+            t"{Command(add)}"
         )
     if (proxy := process.find(config.server, config.container, config.engine)) is None:
         raise process.build_stopped_error(config.server, config.container)
     try:
-        return transaction.load(proxy)
+        return kinds.load(proxy)
     except ProxyError as error:
         raise ConflictError(
             f"the configuration of {proxy.title} does not load, so nothing was changed: "
@@ -111,14 +118,20 @@ def build(
         tested=tuple(f"tcp://{name}:{port}" for name in names if admission.check),
     )
     _require_no_loop(proxy, config.backend)
-    place = _translate_place(proxy, config.place)
+    place = translate_place(proxy, config.place)
     is_adopted = False
     if old is None or not old.is_written:
         old = _adopt(new, place)
         is_adopted = bool(old.text)
     shown = names or (f"{config.label}.invalid",)  # until the certificate has told the names
     site = Site(
-        config.label, shown, config.backend, admission.networks, place, port, admission.check
+        label=config.label,
+        names=shown,
+        backend=config.backend,
+        place=place,
+        networks=admission.networks,
+        check=admission.check,
+        public_port=port,
     )
     own_names = old.names if path_checks.exists(file) else ()
     plan = Plan(current, old, new, current.plan(site, file, own_names), is_adopted)
@@ -144,7 +157,7 @@ def _adopt(new: SiteRecord, place: str) -> SiteRecord:
         return new
     is_guarded = templates.asks_for_list(text)
     if not templates.is_unedited(text, new.label) or (is_guarded and not new.check):
-        then = " and add --allow none, which keeps the site closed" if is_guarded else ""
+        then = " and use --allow none, which keeps the site closed" if is_guarded else ""
         raise ConflictError(
             f"{new.file} exists, but is not a recorded or unedited site; nothing was changed",
             hint=f"move it away, reload the proxy{then}; or choose another name for the service",
@@ -163,7 +176,7 @@ def _require_same_site(ctx: CLIContext, old: SiteRecord, proxy: Proxy, file: Pat
     is_in_other_container = bool(old.container or proxy.container) and old.file != str(file)
     if old.proxy != proxy.kind or is_in_other_container:
         unset = ctx.format_command(f"cert edit {old.label} --unset backend")
-        then = "; then add --allow none to this command, which keeps the list" if old.check else ""
+        then = "; then use --allow none in this command, which keeps the list" if old.check else ""
         raise ConflictError(
             f"{old.label} has the site {old.file} in another proxy; nothing was changed",
             hint=t"first run: {with_sudo(unset)}{then}",
@@ -177,7 +190,7 @@ def _require_no_loop(proxy: Proxy, backend: str) -> None:
         raise click.UsageError(f"{backend} is {proxy.title} itself; give the application's port")
 
 
-def _translate_place(proxy: Proxy, place: str) -> str:
+def translate_place(proxy: Proxy, place: str) -> str:
     seen = proxy.translate(place) if place else ""
     if not _PLAIN_PATH.fullmatch(seen):
         raise click.UsageError(

@@ -17,22 +17,26 @@ from broker.cli.commands.cert.services import deployment, protected_sites
 from broker.cli.commands.cert.services.certs import ServiceFiles
 from broker.cli.commands.cert.services.changes import ServiceChange, SiteResult
 from broker.cli.commands.cert.services.sites import (
+    audience,
     guard,
     listing,
     messages,
     options,
     planning,
+    review,
     stale_addresses,
     transaction,
 )
 from broker.cli.context import CLIContext
 from broker.cli.node.privileges import run_as_root_if_started_as_root
+from broker.cli.service import site_units
 from broker.cli.terminal import interrupts
 from broker.common import sentences
-from broker.common.deploy.service import ServiceDescription
+from broker.common.deploy.service import ServiceDescription, list_configs
 from broker.common.errors import ConflictError, MeshError, NotPrimaryError, StorageError
 from broker.common.proxy import site_records, templates
 from broker.common.proxy.process import ProxyError
+from broker.common.proxy.survey import Survey
 from broker.common.sentences import Sentence
 from broker.wire import released_wording
 from broker.wire.hostname import is_dns_name
@@ -54,6 +58,14 @@ def locked(ctx: CLIContext) -> Iterator[None]:
         ) from None
 
 
+def update_units(ctx: CLIContext) -> None:
+    """Install or remove the sites' root units, under the lock. The sites also work without."""
+    try:
+        site_units.update(ctx.home)
+    except (MeshError, OSError) as error:
+        ctx.screen.print_note(f"cannot update the root units for this host's sites: {error}")
+
+
 def apply(
     ctx: CLIContext,
     service: ServiceFiles,
@@ -68,23 +80,27 @@ def apply(
     names, remark = _choose_names(ctx, service, config, change)
     networks = options.list_admitted(ctx, service.host, config.networks)
     _ = ctx.settings  # the node's user reads them, not root
+    exposed = _list_exposed(service, config)
     with run_as_root_if_started_as_root() if dry_run else locked(ctx):
         current = planning.inspect(config)
         if lines := messages.list_missing_setup(current):
             return messages.print_setup(ctx, current.proxy, config.label, lines, dry_run=dry_run)
         if planning.has_unrecorded_guard(current, config.label):
             config = replace(config, has_list=True)
+            audience.require_no_list_opened(ctx, config, change)
         check = guard.choose_address(ctx, current.proxy, config) if config.has_list else ""
         admission = planning.Admission(networks, check, change.ends_list)
         plan = planning.build(ctx, current, config, names, admission)
-    bypasses = guard.warn_of_bypasses(ctx, plan)
+        survey = Survey(current)
+        review.require_closed(ctx, plan, survey, change, exposed)
+        exposure = messages.describe_exposure(plan, survey)
     remark += guard.preview(ctx, plan, change.allowed)
     if not plan.old.text and (lines := plan.new.describe_user_lines()):
         remark += f" The site also gets your earlier lines in {lines}."
     if dry_run:
-        return messages.print_dry_run(ctx, plan, remark)
+        return messages.print_dry_run(ctx, plan, exposure + remark)
     if plan.is_needed:
-        messages.confirm(ctx, plan, remark)
+        messages.confirm(ctx, plan, exposure + remark)
     _record_adoption(ctx, plan)
 
     leaf = service.read_leaf()
@@ -101,7 +117,7 @@ def apply(
             _obtain_certificate(ctx, service, replace(config, unfinished=command), change, plan)
             try:
                 guard.prepare(ctx, plan, change.allowed)
-                site = _write_site(ctx, config, names or _read_names(service), admission)
+                site = _write_site(ctx, config, names or _read_names(service), admission, exposed)
             except MeshError, KeyboardInterrupt:
                 if is_new:
                     _take_back(ctx, service)
@@ -109,8 +125,12 @@ def apply(
         listing.end_list(ctx, plan, admission, service.host)
         site = site._replace(is_first=is_new or not plan.old.text)
         site = listing.add_list(ctx, plan, site, service.host, change.allowed)
-        site = guard.add_bypasses(ctx, plan, site, bypasses)
         return deployment.apply(ctx, service, config, change._replace(site=site))
+
+
+def _list_exposed(service: ServiceFiles, config: ServiceDescription) -> set[str]:
+    others = (one for one in list_configs(service.directory) if one.label != config.label)
+    return {one.label for one in (*others, config) if one.is_exposed}
 
 
 def _record_adoption(ctx: CLIContext, plan: planning.Plan) -> None:
@@ -240,7 +260,7 @@ def _describe_interim(
 ) -> ServiceDescription:
     before = previous or ServiceDescription(config.label)
     interim = replace(config, backend=before.backend, networks=before.networks)
-    interim = replace(interim, has_list=before.has_list)
+    interim = replace(interim, has_list=before.has_list, is_exposed=before.is_exposed)
     interim = replace(interim, probes=before.probes, require_crl_test=before.require_crl_test)
     interim = replace(interim, paused_probes=before.paused_probes)
     if before.has_reload:
@@ -253,17 +273,20 @@ def _write_site(
     config: ServiceDescription,
     names: tuple[str, ...],
     admission: planning.Admission,
+    exposed: set[str],
 ) -> SiteResult:
     """Plan again, because an approval may have taken long, and another command may have run."""
     with locked(ctx):
         plan = planning.build(ctx, planning.inspect(config), config, names, admission)
-        proxy = plan.current.proxy
+        current = plan.current
+        proxy = current.proxy
         if is_changed := plan.is_needed:
-            transaction.run(plan.current, plan.old, plan.new, plan.trial)
+            current = transaction.run(current, [plan.change])
         else:
             _require_refusal(ctx, plan)
             if plan.new != plan.old:
                 site_records.save(plan.new)
+        update_units(ctx)
         port = templates.format_port(proxy.find_public_port())
         result = SiteResult(
             urls=tuple(f"https://{name}{port}" for name in names),
@@ -273,7 +296,7 @@ def _write_site(
             is_changed=is_changed,
             remarks=messages.list_remarks(proxy, plan.new),
         )
-        result = messages.add_relay_remark(ctx, proxy, plan.new, admission.networks, result)
+        result = review.add_findings(ctx, plan, Survey(current), result, exposed)
     protected_sites.update(ctx, plan.old.tested, plan.new.tested)
     return result
 

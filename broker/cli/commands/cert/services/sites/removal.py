@@ -9,7 +9,7 @@ from broker.cli.commands.cert.services import protected_sites
 from broker.cli.commands.cert.services.sites import defaults, messages, publishing, transaction
 from broker.cli.context import CLIContext
 from broker.cli.node.privileges import run_as_root_if_started_as_root
-from broker.common.proxy import process, site_records
+from broker.common.proxy import kinds, process, site_records
 from broker.common.proxy.process import ProxyError
 from broker.common.proxy.site_records import SiteRecord, Trial
 from broker.wire.monitoring.problems import ProblemCode
@@ -64,6 +64,8 @@ def remove(ctx: CLIContext, label: str, command: str) -> str:
         site_records.delete(label)
     if not record.is_live:
         protected_sites.end(ctx, list(record.tested))
+    with publishing.locked(ctx):
+        publishing.update_units(ctx)
     return use
 
 
@@ -71,17 +73,17 @@ def _remove_file(ctx: CLIContext, record: SiteRecord, command: str) -> str:
     proxy = process.find(record.proxy, record.container, record.engine)
     current = None
     with suppress(ProxyError):
-        current = transaction.load(proxy) if proxy else None
+        current = kinds.load(proxy) if proxy else None
     if proxy and current:
         current.require_safe_reload()
-        transaction.run(current, record, replace(record, command=command), Trial(""))
-        is_used = transaction.load(proxy).mentions(f"{proxy.translate(record.place)}/")
+        change = transaction.Change(record, replace(record, command=command), Trial(""))
+        is_used = transaction.run(current, [change]).mentions(f"{proxy.translate(record.place)}/")
         return f"another site of {proxy.title} reads them" if is_used else ""
     # There is nothing to compare, and this site may be the reason why the proxy does not load.
     site_records.delete_file(Path(record.file))
     try:
         if proxy:
-            transaction.load(proxy)
+            kinds.load(proxy)
             proxy.reload()
     except ProxyError as error:
         ctx.screen.warn(

@@ -1,4 +1,4 @@
-"""Change a site's file, and put everything back unless all other sites answer as before.
+"""Change sites' files, and put everything back unless all other sites answer as before.
 
 The caller is root, and holds the lock. A `Trial` is on disk for as long as the proxy's files may
 differ from the record, so that the next command can undo a change that was killed.
@@ -8,20 +8,19 @@ import os
 import re
 import select
 import ssl
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from http import HTTPStatus
 from pathlib import Path
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from broker.cli.service import check_firewall
 from broker.cli.terminal import interrupts
 from broker.common.errors import ConflictError, MeshError
-from broker.common.proxy import answers, process, site_records, templates
-from broker.common.proxy.caddy import Caddy
+from broker.common.proxy import answers, kinds, process, site_records, templates
 from broker.common.proxy.configuration import Configuration, Route
-from broker.common.proxy.nginx import Nginx
 from broker.common.proxy.process import Proxy, ProxyError
 from broker.common.proxy.site_records import SiteRecord, Trial
 from broker.common.runtime.unsafe_dirs import read_file_in_untrusted_directory
@@ -33,46 +32,58 @@ PAUSE_MS = 500
 _PEM = re.compile(r"-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE-----", re.DOTALL)
 
 
-def load(proxy: Proxy) -> Configuration:
-    return Nginx(proxy) if proxy.kind == "nginx" else Caddy(proxy)
+class Change(NamedTuple):
+    """Replaces the site `old` with `new`, or removes it if the trial has no text."""
+
+    old: SiteRecord
+    new: SiteRecord
+    trial: Trial
 
 
-def run(current: Configuration, old: SiteRecord, new: SiteRecord, trial: Trial) -> None:
-    """Replace the site `old` with `new`, or remove it if the trial has no text.
+def run(current: Configuration, changes: Sequence[Change]) -> Configuration:
+    """Make all the changes to one proxy or none, and return its configuration afterward.
 
     Raises:
-        ConflictError: The change was refused or undone.
+        ConflictError: The changes were refused or undone.
     """
     proxy = current.proxy
     try:
-        current.rehearse(Path(new.file), trial)
+        current.rehearse({Path(change.new.file): change.trial.text for change in changes})
     except ProxyError as error:
         raise ConflictError(
             f"{proxy.title} would not load the site, so it was not written: {error.detail}",
             hint="correct that in the proxy's configuration, and repeat this command",
         ) from None
-    baseline = answers.record(proxy, current.list_routes(), {*old.names, *new.names})
+    own_names = {name for old, new, _ in changes for name in (*old.names, *new.names)}
+    baseline = answers.record(proxy, current.list_routes(), own_names)
     # A file that the user has deleted does not come back with a rollback.
-    started = replace(old, text=old.read_file() or "", trial=replace(trial, command=new.command))
+    started = [
+        replace(old, text=old.read_file() or "", trial=replace(trial, command=new.command))
+        for old, new, trial in changes
+    ]
+    kept = [change.new for change in changes if change.trial.text]
     with interrupts.raise_once() as ignore_signals:
         try:
-            site_records.save(started)
-            _write(new.file, trial.text)
-            _append_import(trial)
-            load(proxy)
+            for record, change in zip(started, changes, strict=True):
+                site_records.save(record)
+                _write(change.new.file, change.trial.text)
+                _append_import(change.trial)
+            changed = kinds.load(proxy)
             proxy.reload()
-            require_loaded(proxy, new if trial.text else old, trial)
-            if trial.text:
-                require_refusal(proxy, new)
-            _require_same(proxy, baseline, may_close=not trial.text)
+            require_loaded(proxy, changes)
+            for record in kept:
+                require_refusal(proxy, record)
+            _require_same(proxy, baseline, may_close=not kept)
             ignore_signals()
-            site_records.save(replace(new, text=trial.text, trial=None))
+            for _, new, trial in changes:
+                site_records.save(replace(new, text=trial.text, trial=None))
         except BaseException as error:
             ignore_signals()
             outcome = _roll_back(proxy, started, baseline)
             if isinstance(error, MeshError | OSError) or outcome:
                 raise _build_error(proxy, error, outcome) from None
             raise
+    return changed
 
 
 def undo_interrupted() -> list[SiteRecord]:
@@ -118,12 +129,14 @@ def _restore_files(record: SiteRecord) -> None:
             Path(record.file).parent.rmdir()
 
 
-def _roll_back(proxy: Proxy, started: SiteRecord, baseline: answers.Baseline) -> str:
+def _roll_back(proxy: Proxy, started: Sequence[SiteRecord], baseline: answers.Baseline) -> str:
     """Return what is still not as it was, or ""."""
     try:
-        _restore_files(started)
+        for record in started:
+            _restore_files(record)
         proxy.reload()
-        site_records.save(replace(started, trial=None))
+        for record in started:
+            site_records.save(replace(record, trial=None))
         _pause()
         _require_same(proxy, baseline, may_close=False)
     except (MeshError, OSError) as error:
@@ -147,8 +160,14 @@ def _build_error(proxy: Proxy, error: BaseException, outcome: str) -> ConflictEr
     )
 
 
-def require_loaded(proxy: Proxy, site: SiteRecord, trial: Trial) -> None:
+def require_loaded(proxy: Proxy, changes: Sequence[Change]) -> None:
     """Wait until every name and address is served from the new text, or not from the old."""
+    for old, new, trial in changes:
+        _require_text(proxy, new if trial.text else old, trial)
+    _pause()
+
+
+def _require_text(proxy: Proxy, site: SiteRecord, trial: Trial) -> None:
     routes = [Route(name, templates.HTTPS_PORT, is_tls=True) for name in site.names]
     revision = templates.read_revision(trial.text or site.text)
     certificate = _describe_copy(site.place) if trial.text else ""
@@ -169,7 +188,6 @@ def require_loaded(proxy: Proxy, site: SiteRecord, trial: Trial) -> None:
 
     if fault := _retry(find_fault):
         raise ProxyError(f"the reload had no effect on the site: {fault}")
-    _pause()
 
 
 def require_refusal(proxy: Proxy, site: SiteRecord) -> None:
