@@ -123,6 +123,8 @@ PROXY_SITE = msgspec.defstruct(
         ("file", str),
         ("has_list", bool),
         ("admitted", list[str] | None),
+        ("surplus", list[str] | None),
+        ("missing", list[str] | None),
     ],
 )
 SERVICE_CERTIFICATE = msgspec.defstruct(

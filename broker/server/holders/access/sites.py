@@ -16,6 +16,7 @@ from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
 from broker.server.engine.peers import standby_levels
 from broker.server.engine.peers.peer_auth import authorize_requesting_member
+from broker.server.holders.access import unlisted
 from broker.server.holders.revocation_publishing import site_checks
 from broker.server.holders.roster.state import RosterState
 from broker.server.ledger.ledger import Ledger
@@ -121,9 +122,9 @@ def start_site_list(
         return wire.SiteListStarted((), is_new=False, removed=removed)
     if service is not None and service.guest.guest_id in ledger.list_services_with_list():
         admitted = lists.list_admitted(ledger, directory)[service.guest.guest_id]
-        return wire.SiteListStarted(
-            tuple(_describe(directory, caller.now, w) for w in admitted), is_new=False
-        )
+        visitors = tuple(_describe(directory, caller.now, w) for w in admitted)
+        addable, withdrawn = unlisted.classify(ledger, service, admitted, request.names, caller.now)
+        return wire.SiteListStarted(visitors, is_new=False, addable=addable, withdrawn=withdrawn)
     is_new = not lists.has_lost_list(ledger, member, get_service_name(request.label))
     admitted = sorted({directory.find(name, caller.now) for name in request.names if is_new})
     if admitted or not request.dry_run:
