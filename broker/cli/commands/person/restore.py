@@ -40,7 +40,7 @@ def restore(ctx: CLIContext, *, sites: tuple[str, ...], dismiss: bool, dry_run: 
         )
     answer = access.call(ctx, wire.RestoreLists(sites, dismiss=dismiss, dry_run=True))
     _show(ctx, answer, dismiss=dismiss)
-    states = {}
+    states: site_states.Outcomes = {}
     if answer.lists and not dry_run:
         request = wire.RestoreLists(tuple(one.site for one in answer.lists), dismiss=dismiss)
         if dismiss:
@@ -53,7 +53,7 @@ def restore(ctx: CLIContext, *, sites: tuple[str, ...], dismiss: bool, dry_run: 
             states = site_states.wait(ctx, filled, wait_ms, pending={"lacking"})
         if not ctx.json:
             _print_result(ctx, answer, dismiss=dismiss)
-        site_states.warn(ctx, states, "may not admit them")
+        site_states.report_admission(ctx, states, "them")
     waiting = [] if dismiss else [one for one in answer.lists if not one.has_service]
     for former in waiting:
         command = ctx.format_command(shlex.join(("host", "show", former.site.rpartition("@")[2])))
@@ -62,7 +62,7 @@ def restore(ctx: CLIContext, *, sites: tuple[str, ...], dismiss: bool, dry_run: 
             ProblemCode.SITE_LIST_LOST, t"{text}, as {command} says, and repeat this", former.site
         )
     if ctx.json:
-        fields = {"site_states": states, "dry_run": dry_run}
+        fields = site_states.to_json(states) | {"dry_run": dry_run}
         ctx.screen.print_json("person-restore", to_json_value(answer) | fields)
     return Exit.ATTENTION if waiting else Exit.OK
 
