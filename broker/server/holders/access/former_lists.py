@@ -52,11 +52,8 @@ def restore_lists(
     chosen = _choose(ledger, request.sites)
     directory = Directory(ledger)
     plans = [_plan(node, directory, ended, caller.now) for ended in chosen]
-    if sum(len(plan.view.names + plan.view.gone) for plan in plans) > GRANTS_MAX:
-        raise errors.ConflictError(
-            f"these lists have more than {GRANTS_MAX:,} entries", hint="give fewer sites at a time"
-        )
     views = tuple(plan.view for plan in plans)
+    _require_fit_in_reply(views)
     if request.dismiss:
         sites = () if request.dry_run else (view.site for view in views)
         changed = lost_lists.close_reviews(ledger, batch, sites, request.operator)
@@ -64,10 +61,7 @@ def restore_lists(
     ready = [(plan.service, plan.entries) for plan in plans if plan.service and plan.entries]
     unreported = tuple(_iter_unreported(roster, chosen))[: wire.UNREPORTED_MAX] if ready else ()
     if ready:
-        listed = ledger.list_services_with_list()
-        added = [who for _, entries in ready for who in entries.values()]
-        new_lists = sum(service.guest.guest_id not in listed for service, _ in ready)
-        lists.require_grantable(node, caller.now_ms, added, new_lists)
+        _require_grantable(node, caller, ready)
     if request.dry_run:
         return wire.ListsRestored(views, unreported)
     if unreported and not request.force:
@@ -80,6 +74,22 @@ def restore_lists(
     done = (view.site for view in views if view.has_service)
     is_closed = lost_lists.close_reviews(ledger, batch, done, request.operator)
     return wire.ListsRestored(views, unreported, changed=bool(ready) or is_closed)
+
+
+def _require_fit_in_reply(views: Sequence[wire.FormerList]) -> None:
+    if sum(len(view.names + view.gone) for view in views) > GRANTS_MAX:
+        raise errors.ConflictError(
+            f"these lists have more than {GRANTS_MAX:,} entries", hint="give fewer sites at a time"
+        )
+
+
+def _require_grantable(
+    node: NodeState, caller: Caller, ready: Sequence[tuple[lists.Service, dict[str, Identity]]]
+) -> None:
+    listed = node.ledger.list_services_with_list()
+    added = [who for _, entries in ready for who in entries.values()]
+    new_lists = sum(service.guest.guest_id not in listed for service, _ in ready)
+    lists.require_grantable(node, caller.now_ms, added, new_lists)
 
 
 def _choose(ledger: Ledger, names: Sequence[str]) -> list[EndedList]:
