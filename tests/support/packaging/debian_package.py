@@ -28,7 +28,7 @@ POLKIT = Path("/usr/lib/polkit-1/polkitd")
 LAST_RELEASE = "3490177"
 _BUILD_RELEASE = """
 from tests.support.packaging.debian_package import build_package
-open("release.deb", "wb").write(build_package("0.6.0"))
+open("release.deb", "wb").write(build_package("{version}"))
 """
 
 
@@ -55,17 +55,17 @@ def build_package(release: str = "1.0.0") -> bytes:
     return file.read_bytes()
 
 
-def build_last_release() -> bytes:
-    """Return the Debian package of the last release, as its own tests built it."""
+def build_last_release(commit: str = LAST_RELEASE, version: str = "0.6.0") -> bytes:
+    """Return the Debian package of a release, as its own tests built it."""
 
     def build(directory: Path) -> None:
-        released.export(LAST_RELEASE, directory)
-        command = (sys.executable, "-c", _BUILD_RELEASE)
+        released.export(commit, directory)
+        command = (sys.executable, "-c", _BUILD_RELEASE.format(version=version))
         # With this run's shared files, that release would pack our tree instead of its own.
         environment = {name: ORIGINAL[name] for name in ORIGINAL.keys() - {shared_files.VARIABLE}}
         subprocess.run(command, cwd=directory, env=environment, check=True)
 
-    return (make_once("last-release", build) / "release.deb").read_bytes()
+    return (make_once(f"release-{commit}", build) / "release.deb").read_bytes()
 
 
 def install_certmesh(host: SystemdContainer, package: bytes = b"") -> None:

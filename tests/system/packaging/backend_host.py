@@ -39,7 +39,7 @@ class Echo(BaseHTTPRequestHandler):
 
     do_HEAD = do_POST = do_GET
 
-ThreadingHTTPServer(("127.0.0.1", int(sys.argv[1])), Echo).serve_forever()
+ThreadingHTTPServer(([*sys.argv, "127.0.0.1"][2], int(sys.argv[1])), Echo).serve_forever()
 """
 WEBSOCKET = """
 import socket, ssl, subprocess, sys
@@ -118,11 +118,11 @@ both_proxies = pytest.mark.parametrize("proxy", ["nginx", "caddy"])
 
 
 @contextmanager
-def boot(tmp_path_factory) -> Iterator[ProxyHost]:
+def boot(tmp_path_factory, package=b"") -> Iterator[ProxyHost]:
     with debian_host.boot_host(tmp_path_factory.mktemp("host")) as host:
         site = Site(host)
         site.shell(f"umask 077; openssl rand -hex 20 >{PASSPHRASE[1]}")
-        site.set_up(build_package(), *PASSPHRASE)
+        site.set_up(package or build_package(), *PASSPHRASE)
         site.shell("printf '#!/bin/sh\\nexit 101\\n' >/usr/sbin/policy-rc.d")
         site.shell("chmod +x /usr/sbin/policy-rc.d")
         debian_host.install_debian_packages(host, "sudo", "nginx", "caddy")

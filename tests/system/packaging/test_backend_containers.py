@@ -159,3 +159,30 @@ def test_each_application_takes_one_command_after_one_mount_and_include(host, pr
     for name in others:
         host.run(f"certmesh cert remove {name} --yes")
     assert not host.run("find /etc/certmesh-sites -type f").stdout
+
+
+@pytest.mark.timeout(1500)
+def test_port_that_is_published_later_is_named_by_status(host):
+    def list_problems():
+        return [one["text"] for one in host.site.ask("certmesh", "status")["problems"]]
+
+    def find_site():
+        sites = host.ask("certmesh person list")["sites"]
+        return next(one for one in sites if one["service"] == "gallery")
+
+    run = "docker run -d --name gallery -p {}3000:3000 web httpd -f -p 3000 -h /tmp".format
+    add = "certmesh cert add gallery --for nginx --backend 3000 --allow owner --yes"
+    host.make_phone("owner")
+    host.run("systemctl start nginx")
+    try:
+        host.run(run(""))
+        assert "127.0.0.1:3000:3000" in host.run(add, Exit.CONFLICT).stderr
+        host.run(f"docker rm -f gallery; {run('127.0.0.1:')}")
+        host.run(add)
+        eventually(lambda: find_site()["caveats"] == [], WAIT_S)
+
+        host.run(f"docker rm -f gallery; {run('')}")
+        eventually(lambda: any("container gallery" in text for text in list_problems()), 2 * WAIT_S)
+        assert find_site()["state"] == "bypassed"
+    finally:
+        host.run("docker rm -f gallery; certmesh cert remove gallery --yes; systemctl stop nginx")

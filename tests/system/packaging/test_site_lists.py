@@ -107,8 +107,8 @@ def test_site_admits_only_its_list(host, proxy):
 
     host.run(f"{ON_PRIMARY} person disallow anna {label} --yes")
     eventually(lambda: require_refused(host, name, anna) is None, WAIT_S)
-    again = host.run(f"certmesh cert edit {label} --allow anna")
-    assert f"person allow anna {label}@nas" in again.stderr
+    again = host.run(f"certmesh cert edit {label} --allow anna", Exit.ATTENTION)
+    assert "person allow anna" not in again.stderr
     require_refused(host, name, anna)
     host.run(f"{ON_PRIMARY} person allow anna {label}@nas")
     require_only_anna(host, name)
@@ -136,9 +136,9 @@ def test_guard_among_the_users_own_configuration(host, proxy):
     file, line = OWN_LINES[proxy]
     host.run(f"mkdir -p /etc/{proxy}/certmesh.d/{label}.d")
     host.site.write(f"/etc/{proxy}/certmesh.d/{label}.d/{file}", f"{line}\n")
-    said = add(host, label, "--allow anna", Exit.ATTENTION).stderr
+    assert "only this host" not in add(host, label).stderr
+    said = host.run(f"certmesh cert edit {label} --allow anna --yes", Exit.ATTENTION).stderr
     assert "avoids the list" in said
-    assert "only this host" not in said
     require_only_anna(host, name)
     (finding,) = list_site_findings(host)
     assert "avoids the list" in finding["detail"]
@@ -147,7 +147,8 @@ def test_guard_among_the_users_own_configuration(host, proxy):
     assert (seen["port"], seen["remote-user"], "remote_user" in seen) == (3001, "anna", False)
 
     host.run(f"rm /etc/certmesh-sites/{label}.json")  # as on a restored machine
-    add(host, label, status=Exit.ATTENTION)
+    add(host, label, status=Exit.CONFLICT)
+    add(host, label, "--allow none", Exit.ATTENTION)
     require_only_anna(host, name)
 
     assert "took anna off" in host.run(f"certmesh cert edit {label} --unset allow --yes").stdout
@@ -238,17 +239,23 @@ def test_guard_is_added_and_removed_only_on_request(host):
     host.site.wait_until_healthy()
 
 
-def test_site_that_caddy_serves_by_address_is_not_broken(host):
-    start(
-        host,
-        "caddy",
-        more="https://127.0.0.1 {\n\ttls /srv/old/crt /srv/old/key\n\trespond 200\n}\n",
-    )
-    text = host.run("cat /etc/caddy/Caddyfile").stdout
-    host.site.write("/etc/caddy/Caddyfile", text.replace("{\n", "{\n\tdefault_sni old.lan\n", 1))
-    host.run("systemctl restart caddy")
+def test_guard_waits_for_a_choice_of_caddys_strict_sni(host):
+    def fetch_through_tunnel():
+        return host.visit("https://other.lan", "-k -H 'Host: old.lan'")[0]
+
+    other = "other.lan {\n\ttls /srv/old/crt /srv/old/key\n}\n"
+    start(host, "caddy", more=other, has_sni_choice=False)
+    before = host.site.shell(STATE)
     assert "strict_sni_host" in add(host, "shop", "--allow anna", Exit.CONFLICT).stderr
-    assert not host.has(FILES["caddy"].format("shop"))
+    printed = host.run("certmesh trust check --for caddy --site shop.lan --yes", Exit.CONFLICT)
+    assert "strict_sni_host" in printed.stderr
+    assert (host.site.shell(STATE), fetch_through_tunnel()) == (before, 401)
+
+    start(host, "caddy", more=other)
+    host.run("systemctl reload caddy")
+    add(host, "shop", "--allow anna")
+    require_only_anna(host, "shop.local")
+    assert fetch_through_tunnel() == 401
 
 
 def test_list_applies_after_a_rollover_and_a_reboot_without_the_ca(host):
