@@ -34,17 +34,11 @@ def inspect(survey: Survey, home: Path) -> Inspection:
     records = [record for record in survey.records if record.home == str(home)]
     live = [record for record in records if record.is_live]
     inspected = {record.label for record in live if survey.find_configuration(record)}
-    foreign = {record.label for record in survey.records} - {record.label for record in records}
     findings = [finding for record in records for finding in _check_file(record)]
     findings += _check_addresses(survey, live)
-    findings += _check_relays(survey, live)
-    for record in live:
-        if record.check and (current := survey.find_configuration(record)):
-            label = record.label
-            findings += ways_around.iter_to_application(
-                survey, label, current.proxy, record.backend
-            )
+    findings += _check_written(survey, live)
     written = {record.label for record in live}
+    foreign = {record.label for record in survey.records if record.home != str(home)}
     for proxy, site in survey.sites:
         if site.guard is None or (label := site.guard.service) in foreign:
             continue
@@ -135,11 +129,16 @@ def _check_addresses(survey: Survey, records: Sequence[SiteRecord]) -> Iterator[
             yield _build_fault(record, detail)
 
 
-def _check_relays(survey: Survey, records: Sequence[SiteRecord]) -> Iterator[SiteFinding]:
+def _check_written(survey: Survey, records: Sequence[SiteRecord]) -> Iterator[SiteFinding]:
+    """Go by the record, because the file may no longer say that the site has a list."""
     for record in records:
-        current = survey.find_configuration(record)
-        if current and (found := survey.find_relay(current.proxy, record)):
-            yield from relay.judge(current.proxy, found, record)
+        if (current := survey.find_configuration(record)) is None:
+            continue
+        proxy = current.proxy
+        if record.check:
+            yield from ways_around.iter_to_application(survey, record.label, proxy, record.backend)
+        if found := survey.find_relay(proxy, record):
+            yield from relay.judge(proxy, found, record)
 
 
 def _build_fault(record: SiteRecord, detail: str, words: str = "", advice: str = "") -> SiteFinding:

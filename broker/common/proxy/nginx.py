@@ -23,6 +23,7 @@ PREFIX = "zz-certmesh-"
 """nginx reads a directory in order, and makes the first site on a port its default."""
 SITE_DIRECTORIES = ("sites-enabled", "conf.d", "http.d", "vhosts.d")
 DNS_PORT = 53
+_REAL_IP = re.compile(r"(?m)^\s*set_real_ip_from\s")
 
 
 class Nginx(Configuration):
@@ -115,7 +116,7 @@ class Nginx(Configuration):
             https=self._https_endpoints,
             http=self._http_endpoints,
             resolvers=tuple(resolvers),
-            replaces_address="set_real_ip_from" in self._layout.directives,
+            replaces_address=bool(_REAL_IP.search(self._layout.flattened)),
         )
         text = NginxTemplate().render(site)
         if read_endpoints(text) != read_endpoints(self.files.get(seen, "")):

@@ -83,7 +83,7 @@ class Server:
 class Layout(NamedTuple):
     """The servers of the `http` and `stream` blocks, and the whole configuration as one file.
 
-    `includes` are those of the `http` block itself, and `directives` the names of all in use.
+    `includes` are those of the `http` block itself.
     """
 
     servers: list[Server]
@@ -91,7 +91,6 @@ class Layout(NamedTuple):
     streams: list[Server]
     flattened: str
     upstreams: dict[str, list[str]]
-    directives: set[str]
 
     def list_backends(self, server: Server) -> Iterator[str]:
         """Yield the addresses to which a server passes requests, as far as they are constant.
@@ -186,8 +185,7 @@ def parse(files: Mapping[str, str]) -> Layout:
     for server in servers["http"]:
         server.listens = server.listens or [Listen("80", 80)]
     flattened = "".join(one.text for one in statements)
-    directives = {one.words[0] for one in statements if one.words}
-    return Layout(servers["http"], includes, servers["stream"], flattened, upstreams, directives)
+    return Layout(servers["http"], includes, servers["stream"], flattened, upstreams)
 
 
 def _leave_block(blocks: list[str], location: Location | None) -> Location | None:

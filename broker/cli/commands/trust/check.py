@@ -140,7 +140,7 @@ def check(  # noqa: PLR0913 (one parameter per option)
             label=service.label,
             names=(target.host,),
             backend=upstream,
-            place="" if is_public else place.directory or service.directory,
+            place="" if is_public else _get_directory(service, place),
             check=_get_address_for_proxy(_choose_address(ctx, listen), place.gateway),
             holders=None if audience.is_managed else permitted,
             port=place.port or target.port,
@@ -162,7 +162,7 @@ def check(  # noqa: PLR0913 (one parameter per option)
     _print_firewall_note(ctx, address, place)
     _print_warnings(ctx, result, place, enable=enable)
     if site:
-        shared_port.warn_of_ways_around(ctx, proxy or "", place, target, backend and upstream)
+        shared_port.warn_of_ways_around(ctx, proxy, place, target, backend and upstream)
     # Enabling the check of a stopped node has succeeded; a note says when it takes effect.
     return _report_outage(ctx, result) if is_starting or not enable else Exit.OK
 
@@ -326,6 +326,12 @@ def _get_address_for_proxy(address: str, gateway: str = "") -> str:
     if host not in advertised_addresses.WILDCARD_ADDRESSES:
         return address
     return advertised_addresses.join_host_port(gateway or "127.0.0.1", port)
+
+
+def _get_directory(
+    service: proxy_service.ProxyService, place: proxy_container.ProxyLocation
+) -> str:
+    return place.directory or service.directory
 
 
 def _list_endpoints(proxy: str, place: proxy_container.ProxyLocation, port: int) -> tuple[str, ...]:

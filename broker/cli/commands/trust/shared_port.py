@@ -38,13 +38,17 @@ def require_no_harm(ctx: CLIContext, kind: str, place: ProxyLocation, site: TLSP
 
 
 def warn_of_ways_around(
-    ctx: CLIContext, kind: str, place: ProxyLocation, site: TLSProbeTarget, backend: str | None
+    ctx: CLIContext,
+    kind: str | None,
+    place: ProxyLocation,
+    site: TLSProbeTarget,
+    backend: str | None,
 ) -> None:
     """Only warn, because the command changes no proxy. The node reports a site that has any."""
     ways = list(_iter_plain_http(site, backend))
     with run_as_root_if_started_as_root():
         survey = Survey()
-        current = survey.configurations.get((kind, place.container))
+        current = survey.configurations.get((kind or "", place.container))
         if backend and (current or not place.is_separate):
             proxy = current.proxy if current else None
             found = ways_around.iter_to_application(survey, "", proxy, backend, [site.host])
