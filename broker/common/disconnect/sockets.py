@@ -1,7 +1,7 @@
 """Find the connections that a proxy has accepted, and close them. Call this as root.
 
 A socket is closed through a copy of its descriptor, so the proxy needs no reload, and the kernel no
-`SOCK_DESTROY`. The proxy sees a client that has hung up.
+support for `ss -K`. The proxy sees a client that has hung up.
 """
 
 import ctypes

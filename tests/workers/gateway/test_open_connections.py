@@ -41,6 +41,7 @@ class Host:
         self.listener, self.stack, self.unit_socket = listener, stack, unit_socket
         self.proxy_pid = os.getpid()
         self.reports, self.requests = [], []
+        self.root_delay_reports = 0
         self.phones = {person: self._make_phone(person) for person in ("anna", "ben")}
         for label in ("chat", "wiki"):
             site_lists.add_site(mesh, "atlas", label, "anna", "ben")
@@ -67,6 +68,7 @@ class Host:
     async def _serve_as_root(self, reader, writer):
         with closing(writer):
             request = msgspec.json.decode(await reader.read(), type=messages.Request)
+            await until(lambda: len(self.reports) >= self.root_delay_reports)
             writer.write(msgspec.json.encode(handler.handle(self.paths.home, request)))
             self.requests.append(request)
 
@@ -167,6 +169,7 @@ def test_removal_is_reported_done_only_once_its_connections_have_ended(host, rem
         async with host.running():
             ended = [await host.visit("ben"), await host.visit("ben", upgrade="")]
             anna, wiki = await host.visit("anna"), await host.visit("ben", "wiki")
+            host.root_delay_reports = 5
             REMOVALS[removal](host)
             assert not (await host.settle()).unclosable
             assert not any(map(is_open, ended))
@@ -226,6 +229,10 @@ def test_older_guard_is_unclosable_and_its_header_is_ignored(host):
             site_lists.end_person(host.node, "ben")
             assert (await host.settle()).unclosable == ("wiki",)
             assert is_open(anna)
+            assert not host.requests
+            host.record("wiki")
+            await host.visit("anna", "wiki")
+            assert (await host.settle()).unclosable == ("wiki",)
 
     asyncio.run(run())
 

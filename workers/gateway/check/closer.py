@@ -45,6 +45,7 @@ class ConnectionCloser:
         self._file = paths.run / FILE_NAME
         self._table = ConnectionTable(self._load())
         self._services: set[str] = set()
+        self._unfollowed: set[str] = set()
         self._records_time: float | None = None
         self._socket = root_sockets.locate(paths.home, "disconnect")
         self._failed: set[str] = set()
@@ -141,8 +142,11 @@ class ConnectionCloser:
         if changed_at == self._records_time:
             return
         self._records_time = changed_at
-        sites = (site for site in site_records.list_all() if site.home == str(self._paths.home))
+        sites = [site for site in site_records.list_all() if site.home == str(self._paths.home)]
         self._services = {site.label for site in sites if messages.names_clients(site)}
+        for service in self._unfollowed & self._services:  # its earlier visitors outlast a reload
+            self._table.note_missed(service, wall_clock_s())
+        self._unfollowed = {site.label for site in sites if site.text} - self._services
         self._table.keep_only(self._services)
 
     def _load(self) -> Saved:

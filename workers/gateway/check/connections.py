@@ -73,7 +73,7 @@ class ConnectionTable:
         if known is None:
             has_room = len(self._connections) < (UPGRADED_MAX if is_upgrade else ORDINARY_MAX)
             if not (has_room and messages.CLIENT.fullmatch(client)):
-                self._missed_at[visit.service] = now
+                self.note_missed(visit.service, now)
                 return
         services: tuple[str, ...] = (visit.service,)
         if known and known.certificate == visit.certificate:
@@ -82,6 +82,9 @@ class ConnectionTable:
         if known is None or known.inodes or known is self._asked.get(client):
             self.new_count += 1
         self.has_unsaved_upgrade |= is_upgrade
+
+    def note_missed(self, service: str, now: int) -> None:
+        self._missed_at[service] = now
 
     def keep_only(self, services: Container[str]) -> None:
         """Forget the visits to other sites, which have been removed or opened to everyone."""

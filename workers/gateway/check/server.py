@@ -151,7 +151,7 @@ class RevocationCheck:
             self._asked.add_labels(site.permitted)
         if USER_HEADER_ALIAS in request.headers:
             return self._refuse(site, "invalid")
-        values = request.headers.getall(admission.CERTIFICATE_HEADERS[site.proxy], ())
+        values = request.headers.getall(admission.CERTIFICATE_HEADERS[site.proxy], [])
         try:
             name = self._checker.admit(site, values, wall_clock_s())
         except admission.RefusedError as error:
