@@ -27,7 +27,7 @@ ADVANCED: Mapping[str, str] = {
     "join": "--totp-file --again --listen --enroll-port --mesh-port --setting",
     "backup restore": "--unsigned --pin --node-name --listen --enroll-port --mesh-port --setting",
     "ca": "slot root-key share-root-key request install rollover destroy",
-    "cert": "path needs-renewal",
+    "cert": "path needs-renewal rewrite",
     "cert add": f"--remove-name --use {_RARE_SERVICE_OPTIONS}",
     "cert edit": _RARE_SERVICE_OPTIONS,
     "config": "path init schema",
@@ -41,11 +41,11 @@ ADVANCED: Mapping[str, str] = {
 EVERYDAY_TASKS: Mapping[str, str] = {
     "Create a CA": "init home",
     "Put an app on HTTPS": "cert add wiki --backend 3000 --allow everyone",
-    "Make browsers trust it": "trust page --enable",
+    "Trust it in browsers": "trust page --enable",
     "Add a host": "invite create birch",
     "Add a person's phone": "device make phone --owner anna --link",
     "See what is wrong": "status",
-    "End a person's access": "person revoke anna --dry-run",
+    "End someone's access": "person revoke anna --dry-run",
 }
 """The tasks with which `certmesh --help` opens, and their command lines."""
 
