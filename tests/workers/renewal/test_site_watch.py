@@ -102,6 +102,7 @@ def host(paths, settings, monkeypatch):
 
 
 def test_host_without_sites_asks_nobody(host):
+    (host.paths.run / "i.sock").unlink()
     assert (host.run(), host.run(3_600), host.inspections) == ([], [], 0)
     assert not host.ctx.node.called
 
@@ -173,5 +174,8 @@ def test_silence_of_the_unit_cures_nothing_until_it_lasts(host):
 
 def test_host_without_the_unit_is_not_inspected(host):
     host.list_sites(PHOTOS)
-    (host.paths.run / "i.sock").unlink()
+    socket_file = host.paths.run / "i.sock"
+    absent = socket_file.rename(socket_file.with_name("absent"))
     assert host.run()[0].inspection.inspected == ()
+    absent.rename(socket_file)
+    assert host.run(10)[0].inspection.inspected == ("photos",)

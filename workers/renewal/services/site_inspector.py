@@ -8,6 +8,7 @@ import socket
 import threading
 from collections.abc import Sequence
 from contextlib import suppress
+from pathlib import Path
 from typing import override
 
 from broker.common.clock import boottime_ms
@@ -117,12 +118,13 @@ def _merge(findings: Sequence[SiteFinding]) -> SiteFault:
 
 
 class SiteInspector:
-    """Decides when to inspect: routinely, after a change of root's records, and on request."""
+    """Decides when to inspect: routinely, when the sites or the unit change, and on request."""
 
     def __init__(self, paths: Paths, checked: CheckedSites) -> None:
         self._paths = paths
         self._checked = checked
-        self._inputs: tuple[int, tuple[str, ...]] = (0, ())
+        self._socket = Path(root_sockets.locate(paths.home, "inspect"))
+        self._inputs: tuple[int, int, tuple[str, ...]] = (0, 0, ())
         self._run: _Run | None = None
         self._due_ms: int | None = None
         self._not_before_ms = 0
@@ -140,7 +142,8 @@ class SiteInspector:
 
     def run(self, ctx: WorkerContext) -> int | None:
         """Report a finished inspection, or start one. Return when to call again."""
-        inputs = (_get_records_stamp(), self._checked.settings.check.sites)
+        sites = self._checked.settings.check.sites
+        inputs = (_get_stamp(site_records.DIRECTORY), _get_stamp(self._socket), sites)
         if inputs != self._inputs:
             self._inputs = inputs
             self.request()
@@ -192,9 +195,9 @@ class SiteInspector:
             self._due_ms = run.started_ms + delay_ms
 
 
-def _get_records_stamp() -> int:
-    """Return a number that changes when a command writes or removes a site, or 0 without sites."""
+def _get_stamp(path: Path) -> int:
+    """Return a number that changes when a socket or a directory's file is replaced, or 0."""
     try:
-        return site_records.DIRECTORY.stat().st_ctime_ns
+        return path.stat().st_ctime_ns
     except OSError:
         return 0
