@@ -273,7 +273,7 @@ def test_checked_site_has_one_record_and_one_problem(service, sites):
 
 def test_site_that_enters_check_sites_loses_its_own_fault_without_a_restart(service, sites):
     service.add()
-    sites.default = "same_error"
+    sites.default = "refuses_valid"
     assert service.run(ROUTINE_MS)
     assert not service.tracker.has_news
     service.list_in_check_sites()

@@ -163,8 +163,6 @@ def test_wait_exits_with_8_while_an_online_host_lacks_it(
         real_mesh["nas"].ask(Service.GATEWAY, GetCheckState("", 1), CheckState)
         done = certmesh(*words, "--yes", "--wait", "0s")
         assert done.status == Exit.WAITING, (words, done.out, done.err)
-    for command in ("token revoke ci", "device revoke phone"):
-        assert certmesh(*command.split(), "--yes").status == Exit.OK
 
 
 @pytest.fixture
@@ -182,7 +180,7 @@ def reported(monkeypatch):
 
 
 @pytest.mark.long
-def test_released_commands_keep_their_exit_statuses(real_mesh, certmesh, reported):
+def test_exit_status_covers_every_part_of_the_report(real_mesh, certmesh, reported):
     login.enable(real_mesh["atlas"])
     login.sign_in(real_mesh["atlas"])
     for command, part in (
@@ -193,10 +191,14 @@ def test_released_commands_keep_their_exit_statuses(real_mesh, certmesh, reporte
         (f"ssh revoke --host --key SHA256:{'A' * 43}", "ssh_clients"),
     ):
         reported.clear()
-        for reach in (Reach(ignoring=("nas",)), Reach(away=("nas",)), None):
+        for reach, status in (
+            (Reach(ignoring=("nas",)), Exit.WAITING),
+            (Reach(away=("nas",)), Exit.OK),
+            (None, Exit.WAITING),
+        ):
             reported[part] = reach
-            done = certmesh(*command.split(), "--wait", "20s", "--yes")
-            assert done.status == Exit.OK, (command, reach, done.err)
+            done = certmesh(*command.split(), "--yes")
+            assert done.status == status, (command, reach, done.err)
 
 
 @pytest.mark.parametrize("command", ["login block", "ssh revoke"])
@@ -238,7 +240,7 @@ def test_cert_remove_dry_run_keeps_the_grant_and_the_key(real_broker, certmesh, 
 
 
 @pytest.mark.usefixtures("real_broker")
-def test_cert_remove_judges_the_proxies_only_with_wait(certmesh, wiki, reported, monkeypatch):
+def test_cert_remove_judges_the_proxies(certmesh, wiki, reported, monkeypatch):
     reply = ServiceReleased(changed=True)
     monkeypatch.setattr(service_grants, "release", lambda *_: reply)
     waiting = (*REMOVE, "--yes", "--json", "--wait", "0s")
@@ -246,12 +248,12 @@ def test_cert_remove_judges_the_proxies_only_with_wait(certmesh, wiki, reported,
     done = certmesh(*waiting)
     assert (done.status, done.body["enforcement"]["proxies"]["lacking"]) == (Exit.WAITING, ["nas"])
     assert not wiki.config_file.exists()
-    assert certmesh(*REMOVE, "--yes").status == Exit.OK
+    reported["proxies"] = Reach(ignoring=("nas",))
+    assert certmesh(*REMOVE, "--yes").status == Exit.WAITING
     reported.clear()
     assert certmesh(*waiting).status == Exit.OK
     reply = ServiceReleased(changed=True, is_serial_unknown=True)
     assert certmesh(*waiting).status == Exit.ATTENTION
-    assert certmesh(*REMOVE, "--yes").status == Exit.OK
 
 
 def test_cert_remove_refuses_a_wait_that_cannot_succeed(make_mesh, certmesh, wiki):
