@@ -264,7 +264,7 @@ def test_invite_revoke_accepts_id_prefix(certmesh: Certmesh) -> None:
 def test_invite_revoke_with_full_id_skips_listing(console: FakeConsole, certmesh: Certmesh) -> None:
     """The listing has only the newest invites, and older ones must still be revocable."""
     console.answer("DELETE", f"/v1/invites/{'abcd' * 16}", Ack())
-    assert certmesh("invite", "revoke", "abcd" * 16).status == Exit.OK
+    assert certmesh("invite", "revoke", "abcd" * 16).status == Exit.WAITING  # no report
     assert [asked.method for asked in console.asked][:1] == ["DELETE"]
 
 
