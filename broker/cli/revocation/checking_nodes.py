@@ -7,8 +7,8 @@ from broker.common.sentences import Command
 from broker.wire.monitoring.problems import ProblemCode
 from broker.wire.revocation.enforcement import CheckReach
 
-UNSTORED = "cannot store the change, and returns to its earlier state if it restarts"
-UNTESTED = "could not test its sites since the change"
+CANNOT_STORE = "cannot store the change, and returns to its earlier state if it restarts"
+COULD_NOT_TEST = "could not test its sites since the change"
 
 
 def print_reach(ctx: CLIContext, reach: CheckReach) -> None:
@@ -17,12 +17,12 @@ def print_reach(ctx: CLIContext, reach: CheckReach) -> None:
     silent = [host for host in reach.away if host not in reach.unstored]
     _warn(ctx, reach.lacking, ProblemCode.CHECK_OUTDATED, "has not confirmed the new CRL yet")
     _warn(ctx, silent, ProblemCode.CHECK_OUTDATED, "is offline or not reporting")
-    _warn(ctx, reach.unstored, ProblemCode.CHECK_OUTDATED, UNSTORED)
+    _warn(ctx, reach.unstored, ProblemCode.CHECK_OUTDATED, CANNOT_STORE)
     _warn(ctx, reach.bypassed, ProblemCode.CHECK_BYPASSED, "has a site with a way around the check")
 
 
 def warn_of_untested(ctx: CLIContext, reach: CheckReach) -> None:
-    _warn(ctx, reach.unverified, ProblemCode.CHECK_UNVERIFIED, UNTESTED)
+    _warn(ctx, reach.unverified, ProblemCode.CHECK_UNVERIFIED, COULD_NOT_TEST)
 
 
 def warn_of_open_connections(ctx: CLIContext, host: str, sites: str) -> None:

@@ -25,8 +25,8 @@ _OBSTACLES: Mapping[str, tuple[ProblemCode, str]] = {
     "bypassed": (ProblemCode.CHECK_BYPASSED, "has a way around the list"),
     Caveat.TESTING: (ProblemCode.CHECK_OUTDATED, "has not tested the site since the change"),
     Caveat.CLOSING: (ProblemCode.CHECK_OUTDATED, "is still closing connections"),
-    Caveat.UNSTORED: (ProblemCode.CHECK_OUTDATED, checking_nodes.UNSTORED),
-    Caveat.UNTESTED: (ProblemCode.CHECK_UNVERIFIED, checking_nodes.UNTESTED),
+    Caveat.UNSTORED: (ProblemCode.CHECK_OUTDATED, checking_nodes.CANNOT_STORE),
+    Caveat.UNTESTED: (ProblemCode.CHECK_UNVERIFIED, checking_nodes.COULD_NOT_TEST),
 }
 
 

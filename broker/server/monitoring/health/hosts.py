@@ -73,12 +73,7 @@ def build_report(health: HealthState, at: Moment) -> HostReport:
     problems = lasting[:HOST_PROBLEMS_MAX] if health.node.role == "member" else []
     checkers = {name for name in health.processes.programs if name.startswith(Service.RENEWAL)}
     can_notify = not any(problem.subject.startswith(Service.NOTIFY) for problem in health.found)
-    node = health.node
-    view = node.mesh_view
-    own_id = node.membership.member_id if node.membership else ""
-    own = node.deployments.get(own_id)
-    before = node.deployments.get_host(own_id)
-    return HostReport(
+    report = HostReport(
         has_probes=bool(saved.renewal.probe),
         has_check=bool(saved.listen.check),
         check_sites=saved.check.sites[:CHECK_SITES_MAX],
@@ -93,6 +88,19 @@ def build_report(health: HealthState, at: Moment) -> HostReport:
         ssh=health.node.own_certificate.ssh if health.node.role == "primary" else None,
         has_hooks=_has_deploy_hooks(health, saved),
         local_names=local_names.list_own(health.processes, at.now_ms),
+    )
+    return _add_sites(health, report, saved, at)
+
+
+def _add_sites(health: HealthState, report: HostReport, saved: Settings, at: Moment) -> HostReport:
+    """Carry over what the renewal worker has reported about the sites."""
+    node = health.node
+    view = node.mesh_view
+    own_id = node.membership.member_id if node.membership else ""
+    own = node.deployments.get(own_id)
+    before = node.deployments.get_host(own_id)
+    return replace(
+        report,
         site_tests=_expire_tests(health, before.site_tests, saved, at),
         inspection=before.inspection if _may_have_sites(own, saved) else InspectionReport(),
         has_unstored_bundle=node.role != "primary" and view.newest_bundle is not view.bundle,

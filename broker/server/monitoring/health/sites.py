@@ -65,7 +65,7 @@ def _describe(fault: SiteFault, host: str) -> Wording:
 
 def _advise(fault: SiteFault, host: str) -> Action:
     advice = _clean(fault.advice)
-    if fault.command.startswith("certmesh ") and fault.command.isprintable():
+    if fault.command.partition(" ")[0] == "certmesh" and fault.command.isprintable():
         return build_action(fault.command, host, advice)
     return build_action(advice=advice) if advice else Action("certmesh doctor", host)
 

@@ -162,6 +162,11 @@ def _find_protection(api: APIClient, row: dict[str, Any]) -> tuple[str, tuple[st
     return "", ()
 
 
+def _describe_protection(state: str, caveats: tuple[str, ...]) -> list[tuple[str, str]]:
+    text = vocabulary.format_site(state, caveats, in_detail=True)
+    return [("list", text)] if text else []
+
+
 def show(ctx: CLIContext, target: str) -> int:
     api = ctx.create_api_client()
     row, sites = _find_row(ctx, api, target.lower())
@@ -174,7 +179,6 @@ def show(ctx: CLIContext, target: str) -> int:
             row["sites"] = [site_rows.to_json(site, now) for site in sites]
         ctx.screen.print_json_at_end("cert-show-service", row)
     else:
-        protection = vocabulary.format_site(*_find_protection(api, row), in_detail=True)
         shown = [site for site in sites or () if ctx.verbose or site_rows.is_worth_showing(site)]
         ctx.screen.print_label_value_pairs(
             [
@@ -184,7 +188,7 @@ def show(ctx: CLIContext, target: str) -> int:
                 ("names", ", ".join(row["names"]) or "-"),
                 *(("lookup", one.text) for one in resolution),
                 *admission,
-                *([("list", protection)] if protection else ()),
+                *_describe_protection(*_find_protection(api, row)),
                 *([("issuer", row["issuer"] or "-")] if row["source"] else ()),
                 *([("source", row["source"])] if row["source"] else ()),
                 ("valid until", row["not_after"] or "-"),
