@@ -1,26 +1,19 @@
 """A leaver's connections through packaged proxies, and the root units that serve the sites."""
 
-import json
 from collections.abc import Iterator
 
 import pytest
 
 from tests.support.packaging.debian_package import build_package, needs_debian_host
-from tests.support.polling import eventually
 from tests.system.packaging.backend_host import RESET, add, boot, both_proxies, start
-from tests.system.packaging.deployment_site import PRIMARY, WAIT_S
+from tests.system.packaging.deployment_site import PRIMARY
 from tests.system.packaging.held_connections import hold_across
+from tests.system.packaging.inspection_unit import INSPECT, inspect, run_python
 from tests.system.packaging.proxy_host import ProxyHost
 
 pytestmark = [*needs_debian_host, pytest.mark.long]
 
 ON_PRIMARY = " ".join(PRIMARY)
-INSPECT = """
-import socket
-with socket.socket(socket.AF_UNIX) as unit:
-    unit.connect("/run/certmesh-inspect.sock")
-    print(unit.makefile().read(), end="")
-"""
 FLOOD = """
 import socket
 for _ in range(500):
@@ -42,16 +35,6 @@ def shared_host(tmp_path_factory) -> Iterator[ProxyHost]:
 def host(shared_host) -> ProxyHost:
     shared_host.site.shell(RESET)
     return shared_host
-
-
-def run_python(host, user, script):
-    return host.site.host.run("runuser", "-u", user, "--", "/usr/bin/python3", "-c", script)
-
-
-def inspect(host):
-    """Return the labels of the inspected sites. The node may be using the unit just now."""
-    text = eventually(lambda: run_python(host, "certmesh", INSPECT).stdout, WAIT_S)
-    return json.loads(text)["inspected"]
 
 
 @both_proxies
