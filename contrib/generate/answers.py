@@ -288,7 +288,8 @@ ANSWERS: dict[str, Shape] = {
         MESH_SERVICE,
         dict.fromkeys(("refusal", "add_command"), make_optional_field_type(str))
         | SITES
-        | {"resolution": list[NameResolution], "admitted": list[str] | None},
+        | {"resolution": list[NameResolution], "admitted": list[str] | None}
+        | {"site_state": str, "site_caveats": list[str]},
     ),
     "cert-dns": (
         None,

@@ -172,8 +172,10 @@ def show(ctx: CLIContext, target: str) -> int:
     row, sites = _find_row(ctx, api, target.lower())
     resolution = dns.describe_names(ctx, api, row, is_local=sites is not None)
     admission, row["admitted"] = _find_admitted(ctx, api, row, is_local=sites is not None)
+    state, caveats = _find_protection(api, row)
     now = wall_clock_s()
     if ctx.json:
+        row |= {"site_state": state, "site_caveats": list(caveats)}
         row["resolution"] = list(map(to_json_value, resolution))
         if sites is not None:
             row["sites"] = [site_rows.to_json(site, now) for site in sites]
@@ -188,7 +190,7 @@ def show(ctx: CLIContext, target: str) -> int:
                 ("names", ", ".join(row["names"]) or "-"),
                 *(("lookup", one.text) for one in resolution),
                 *admission,
-                *_describe_protection(*_find_protection(api, row)),
+                *_describe_protection(state, caveats),
                 *([("issuer", row["issuer"] or "-")] if row["source"] else ()),
                 *([("source", row["source"])] if row["source"] else ()),
                 ("valid until", row["not_after"] or "-"),
