@@ -14,6 +14,8 @@ from tests.support.services.third_party_programs import find_program_or_skip_tes
 from tests.system.packaging import debian_host, engines, proxy_host
 from tests.system.packaging.application_site import ApplicationSite
 from tests.system.packaging.deployment_site import ROOT_PEM, WAIT_S
+from tests.system.packaging.held_connections import hold_across
+from tests.system.packaging.inspection_unit import inspect
 from tests.system.packaging.lan import NETWORK
 from tests.system.packaging.proxy_host import CADDY_OPTIONS, OUTSIDER, ProxyHost
 
@@ -40,6 +42,16 @@ PROXIES = {
         ),
     ),
 }
+ECHO = """#!/bin/sh
+while read -r name value && [ -n "$value" ]; do
+    [ "$name" != Upgrade: ] || is_upgrade=yes
+done
+if [ -n "$is_upgrade" ]; then
+    printf 'HTTP/1.1 101 OK\\r\\nUpgrade: websocket\\r\\nConnection: Upgrade\\r\\n\\r\\n'
+    exec cat
+fi
+printf 'HTTP/1.1 200 OK\\r\\nContent-Length: 0\\r\\nConnection: close\\r\\n\\r\\n'
+"""
 APPLICATIONS = {
     "caddy": ("wiki", "photos", "notes", "music", "books"),
     "nginx": ("shop", "blog"),
@@ -186,3 +198,30 @@ def test_port_that_is_published_later_is_named_by_status(host):
         assert find_site()["state"] == "bypassed"
     finally:
         host.run("docker rm -f gallery; certmesh cert remove gallery --yes; systemctl stop nginx")
+
+
+@pytest.mark.parametrize("proxy", PROXIES)
+def test_leavers_websocket_is_closed(host, proxy):
+    label = APPLICATIONS[proxy][0]
+    stayer, leaver = people = f"anna-{proxy}", f"ben-{proxy}"
+    for person in people:
+        host.make_phone(person)
+    add = f"certmesh cert add {label} --container proxy --backend {label}:4000 --yes"
+    add += f" --allow {stayer} --allow {leaver}"
+    start_project(host, proxy)
+    try:
+        *mount, include = host.run(add, Exit.ATTENTION).stdout.splitlines()
+        start_project(host, proxy, include, yaml.safe_load("\n".join(mount))["volumes"])
+        host.site.write("/srv/echo", ECHO)
+        compose(host, proxy, f"cp /srv/echo {label}:/tmp/echo")
+        compose(host, proxy, f"exec -d {label} nc -ll -p 4000 -e sh /tmp/echo")
+        host.run(add)
+
+        def remove():
+            host.run(f"certmesh person revoke {leaver} --yes")
+
+        assert hold_across(host, f"{label}.local", people, remove) == [stayer]
+        assert inspect(host) == [label]
+        host.run(f"certmesh cert remove {label} --yes")
+    finally:
+        compose(host, proxy, "down")
