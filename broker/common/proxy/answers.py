@@ -19,7 +19,7 @@ from broker.common.proxy.templates import (
     STRAY,
 )
 from broker.common.settings.advertised_addresses import join_host_port
-from broker.wire.revocation.checks import CLIENT_HEADER, VERDICT_HEADER
+from broker.wire.revocation.checks import CLIENT_HEADER, PROOF_HEADER
 
 TIMEOUT_S = 3.0
 ADDRESSES_MAX = 6
@@ -50,7 +50,7 @@ class Answer(NamedTuple):
     """`certificate` says whom a certificate is for and from, so that a renewal changes nothing.
 
     `relay` is the address that a site saw, if the request reached it on another connection.
-    `has_verdict` means that the response is the check's.
+    `has_verdict` means that the response is that of a check with which today's guards work.
     """
 
     is_open: bool = False
@@ -200,7 +200,7 @@ def _ask(question: Question) -> Answer:
                 with connection.getresponse() as response:
                     revision = response.getheader(STATUS_HEADER, "")
                     relay = _read_relay(response.getheader(CLIENT_HEADER, ""), source)
-                    answer = answer._replace(has_verdict=VERDICT_HEADER in response.headers)
+                    answer = answer._replace(has_verdict=PROOF_HEADER in response.headers)
                     return answer._replace(status=response.status, revision=revision, relay=relay)
         except OSError as error:
             return answer._replace(has_timed_out=isinstance(error, TimeoutError))

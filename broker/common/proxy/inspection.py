@@ -25,7 +25,7 @@ from broker.wire.revocation.site_findings import Inspection, SiteFinding
 
 def inspect_host(home: Path) -> Inspection | None:
     """Inspect the sites of the node in `home`, or return None while a command has them."""
-    with site_records.lock(blocking=False) as is_idle:
+    with site_records.lock_for_reading() as is_idle:
         return inspect(Survey(), home) if is_idle else None
 
 

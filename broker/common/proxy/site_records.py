@@ -166,9 +166,14 @@ def delete(label: str) -> None:
         DIRECTORY.rmdir()
 
 
-def lock(*, blocking: bool = True) -> AbstractContextManager[bool]:
+def lock() -> AbstractContextManager[bool]:
     """Exclude other changes to this host's sites. A trial found under it was interrupted."""
-    return locks.lock_file(LOCK_FILE, blocking=blocking)
+    return locks.lock_file(LOCK_FILE)
+
+
+def lock_for_reading() -> AbstractContextManager[bool]:
+    """Exclude changes, but not other readers. The block learns whether no change was running."""
+    return locks.lock_file(LOCK_FILE, blocking=False, shared=True)
 
 
 def create_directory(path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Exclusive `flock` locks between the processes of a node, held for the length of a block.
+"""`flock` locks between the processes of a node, held for the length of a block.
 
 With `blocking=False`, the block runs at once and receives whether it holds the lock.
 """
@@ -14,20 +14,23 @@ from broker.common.runtime.files import FILE_MODE
 
 def lock_directory(path: Path, *, blocking: bool = True) -> AbstractContextManager[bool]:
     """Lock a directory. This also protects files in it that are replaced by renaming."""
-    return _lock(path, os.O_RDONLY | os.O_DIRECTORY, blocking=blocking)
+    return _lock(path, os.O_RDONLY | os.O_DIRECTORY, fcntl.LOCK_EX, blocking=blocking)
 
 
-def lock_file(path: Path, *, blocking: bool = True) -> AbstractContextManager[bool]:
+def lock_file(
+    path: Path, *, blocking: bool = True, shared: bool = False
+) -> AbstractContextManager[bool]:
     """Lock a file, which is created if necessary and must not be a symbolic link."""
-    return _lock(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, blocking=blocking)
+    kind = fcntl.LOCK_SH if shared else fcntl.LOCK_EX
+    return _lock(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, kind, blocking=blocking)
 
 
 @contextmanager
-def _lock(path: Path, flags: int, *, blocking: bool) -> Iterator[bool]:
+def _lock(path: Path, flags: int, kind: int, *, blocking: bool) -> Iterator[bool]:
     descriptor = os.open(path, flags | os.O_CLOEXEC, FILE_MODE)
     try:
         try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX if blocking else fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.flock(descriptor, kind if blocking else kind | fcntl.LOCK_NB)
         except BlockingIOError:
             acquired = False
         else:

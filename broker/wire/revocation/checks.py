@@ -17,7 +17,10 @@ VERDICT_HEADER = "Certmesh-Check"
 ADMITTED = "admitted"
 """Its value for a request that may pass. A proxy takes no answer without it for the check's."""
 PROOF_HEADER = "Certmesh-Proof"
-"""Marks the question of an nginx or Traefik guard that cannot test `VERDICT_HEADER` by itself."""
+"""Marks the question of an nginx or Traefik guard that cannot test `VERDICT_HEADER` by itself.
+
+A refusal has it too, which shows a command that the running check would prove an admission.
+"""
 NGINX_ADMITTED_STATUS = 418
 CLIENT_HEADER = "Certmesh-Client"
 """The address and port from which a proxy got a request, with a space between them."""

@@ -1,5 +1,6 @@
 """A guarded site has no way around it, on a packaged member with Debian's nginx and Caddy."""
 
+import re
 from collections import Counter
 from collections.abc import Iterator
 
@@ -122,7 +123,7 @@ def test_second_site_for_an_application_is_refused_in_either_order(host, proxy):
     host.run(f"certmesh cert edit {plain} --backend 3000 --yes", Exit.CONFLICT)
     assert host.site.shell(STATE) == before
 
-    host.run(refused.stderr.rpartition("run sudo ")[2].strip())
+    host.run(re.search("certmesh cert edit .*--backend-exposed", refused.stderr)[0])
     add(host, late)
     assert not list_site_findings(host)
 
@@ -177,6 +178,9 @@ def test_older_guards_are_a_problem_until_one_command_rewrites_them(tmp_path_fac
         host.run(f"{ON_PRIMARY} down")
         install_certmesh(host.site.host)
         host.run(f"{ON_PRIMARY} up")
+        # policy-rc.d has kept the old node running, whose check would admit nobody to a new guard.
+        assert "certmesh up" in host.run("certmesh cert rewrite --yes", Exit.CONFLICT).stderr
+        host.run("certmesh up")
         eventually(lambda: "site.guard_unsafe" in list_problems(host), WAIT_S)
         assert find_state(host, "photos")[0] == "bypassed"
         planned = host.ask("certmesh cert rewrite --dry-run", Exit.ATTENTION)

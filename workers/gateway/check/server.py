@@ -18,7 +18,7 @@ from broker.common.errors import MeshError
 from broker.common.runtime.paths import Paths
 from broker.common.sealed_lists import HostLists
 from broker.common.settings.sections import Settings
-from broker.wire.revocation.checks import VERDICT_HEADER, CheckState, GetCheckState
+from broker.wire.revocation.checks import PROOF_HEADER, VERDICT_HEADER, CheckState, GetCheckState
 from broker.wire.revocation.site_lists import GetSiteLists, SiteChecks, SiteListsReply
 from workers.gateway.check import admission, proof, refusal_page
 from workers.gateway.check.asked_sites import AskedSites
@@ -175,4 +175,5 @@ def _build_refusal(status: HTTPStatus, verdict: str) -> web.Response:
     body = f"Refused by the certificate check: {verdict}\n".encode()
     response = make_response_with_default_headers(body, status, "text/plain", "")
     response.headers[VERDICT_HEADER] = verdict
+    response.headers[PROOF_HEADER] = "1"
     return response

@@ -339,3 +339,5 @@ def test_limit_keeps_an_opening_of_every_site():
 def test_nothing_is_inspected_while_a_command_changes_the_sites():
     with site_records.lock():
         assert inspection.inspect_host(Path(GUARDED.home)) is None
+    with site_records.lock_for_reading():
+        assert inspection.inspect_host(Path(GUARDED.home)) is not None

@@ -209,7 +209,8 @@ def require_refusal(proxy: Proxy, site: SiteRecord) -> None:
             f"the check at {site.check} did not refuse a client without a certificate: {fault}",
             hint=firewall
             or Sentence(
-                t"run {Command('certmesh doctor')}, and see whether your own lines answer first"
+                t"after an upgrade, run {Command('certmesh up')}; else run "
+                t"{Command('certmesh doctor')}, and see whether your own lines answer first"
             ),
         )
 
