@@ -16,7 +16,7 @@ _Connections = dict[sockets.Peer, list[sockets.Accepted]]
 
 def handle(home: Path, request: Request) -> Reply:
     """Close the targets that ask for it, and say which of the others are still connected."""
-    by_service: dict[str, list[Target]] = {}
+    by_service: dict[str, list[Target]] = {service: [] for service in request.unknown}
     for target in request.targets:
         by_service.setdefault(target.service, []).append(target)
     list_connections = cache(_list_connections)
@@ -28,6 +28,8 @@ def handle(home: Path, request: Request) -> Reply:
                 raise NotFoundError(f"this node has no guarded site for {service}")
             connections = list_connections(site.proxy, site.container, site.engine)
             reply.connected.update(_handle_targets(targets, connections))
+            if service in request.unknown:
+                reply.unknown[service] = _list_unknown(request, service, connections)
         except (MeshError, OSError, units.ReloadError) as error:
             reply.failures[service] = str(error)
     return reply
@@ -39,6 +41,15 @@ def _list_connections(kind: str, container: str, engine: str) -> _Connections:
     else:
         proxy = process.find(kind)
     return sockets.list_accepted(proxy.program.pid, HTTPS_PORT) if proxy else {}
+
+
+def _list_unknown(request: Request, service: str, connections: _Connections) -> tuple[int, ...]:
+    known = {sockets.parse_client(target.client) for target in request.targets}
+    inodes = {one.inode for peer in connections.keys() - known for one in connections[peer]}
+    earlier = request.unknown[service]
+    return tuple(inodes if earlier is None else inodes.intersection(earlier))[
+        : messages.TARGETS_MAX
+    ]
 
 
 def _handle_targets(

@@ -7,7 +7,7 @@ import msgspec
 
 from broker.common.proxy.site_records import SiteRecord
 from broker.wire.revocation.checks import UPGRADE_HEADER
-from broker.wire.revocation.site_lists import LABEL_LENGTH_MAX
+from broker.wire.revocation.site_lists import ASKED_MAX, LABEL_LENGTH_MAX
 
 TARGETS_MAX = 30_000
 MESSAGE_BYTES_MAX = 16 << 20
@@ -29,14 +29,21 @@ class Target(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Request(msgspec.Struct, frozen=True):
+    """`unknown` has the sockets that may be a site's without being a target, or None for all."""
+
     targets: Annotated[tuple[Target, ...], msgspec.Meta(max_length=TARGETS_MAX)]
+    unknown: Annotated[dict[str, tuple[int, ...] | None], msgspec.Meta(max_length=ASKED_MAX)] = {}
 
 
 class Reply(msgspec.Struct, frozen=True):
-    """The inodes of each client that is still connected, and why a service was not handled."""
+    """The inodes of each client that is still connected, and why a service was not handled.
+
+    `unknown` has those of the request's that are still open.
+    """
 
     connected: dict[str, tuple[int, ...]] = {}
     failures: dict[str, str] = {}
+    unknown: dict[str, tuple[int, ...]] = {}
 
 
 def names_clients(site: SiteRecord) -> bool:

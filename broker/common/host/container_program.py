@@ -5,14 +5,19 @@ namespace gives each user another number on the host.
 """
 
 import contextlib
+import os
 import re
 from collections.abc import Collection
 from pathlib import Path
 from typing import NamedTuple
 
+from broker.common.clock import boottime_ms
+
 PROC = Path("/proc")
 COMMAND_LINE_LENGTH_MAX = 4096
 _LISTEN = "0A"
+_START_TIME = 19
+"""The index of `starttime` among the fields of /proc/PID/stat that follow the name."""
 _LAUNCHER = re.compile(r".*init|tini.*|s6-.*|runsv.*|supervisord|su|sudo|runuser|([bd]?a|.*\.)?sh")
 _RELOADS = {
     "nginx": ("nginx -s reload", "-c|-p"),
@@ -55,6 +60,13 @@ def list_ports(pid: int) -> tuple[set[int], set[int]]:
     """Return the TCP ports at which a process listens, and all those in its network namespace."""
     sockets = _read_listening_sockets(pid)
     return {sockets[name] for name in sockets.keys() & _list_open_files(pid)}, set(sockets.values())
+
+
+def find_newest_age_s(pid: int) -> float:
+    """Return how long ago the newest of a process and its descendants started."""
+    rows = (_read(process.pid, "stat").rpartition(")")[2].split() for process in _list_family(pid))
+    ticks = max((int(row[_START_TIME]) for row in rows if row), default=0)
+    return boottime_ms() / 1000 - ticks / os.sysconf("SC_CLK_TCK")
 
 
 def map_to_host(pid: int, table: str, number: int) -> int:

@@ -96,9 +96,12 @@ class Caddy(Configuration):
     def list_forwarders(self) -> Iterator[Forwarder]:
         for server in self._servers:
             listens = server.get("listen", ())
-            local = [host for host, _ in _list_listens(server) if host and is_loopback(host)]
+            local = [port for host, port in _list_listens(server) if host and is_loopback(host)]
             unnamed = Forwarder(
-                f"the site on {', '.join(listens)}", (), is_local=len(local) == len(listens)
+                f"the site on {', '.join(listens)}",
+                (),
+                is_local=len(local) == len(listens),
+                ports=tuple(local),
             )
             yield from caddy_routes.list_forwarders(server.get("routes", ()), unnamed)
 
@@ -120,6 +123,11 @@ class Caddy(Configuration):
                     "was changed",
                     hint=_STRICT_SNI_HINT.format(file=self._main, reload=self.proxy.reload_hint),
                 )
+
+    @override
+    def has_unloaded_change(self) -> bool:
+        """Only the admin API would tell, and Caddy logs each request to that."""
+        return False
 
     @override
     def mentions(self, text: str) -> bool:

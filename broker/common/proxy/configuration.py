@@ -53,6 +53,7 @@ class Forwarder(NamedTuple):
     backends: tuple[str, ...]
     guard: Guard | None = None
     is_local: bool = False
+    ports: tuple[int, ...] = ()
 
     def asks_for(self, label: str) -> bool:
         return self.guard is not None and self.guard.service == label
@@ -91,6 +92,10 @@ class Configuration(ABC):
     @abstractmethod
     def require_harmless_guard(self, names: Collection[str], port: int) -> None:
         """Refuse if asking for a client certificate at a site would change others on its port."""
+
+    @abstractmethod
+    def has_unloaded_change(self) -> bool:
+        """Return whether the files are known to have changed since the proxy loaded them."""
 
     @abstractmethod
     def mentions(self, text: str) -> bool: ...

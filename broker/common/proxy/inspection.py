@@ -47,7 +47,16 @@ def inspect(survey: Survey, home: Path) -> Inspection:
             inspected.add(label)
             for backend in site.backends:
                 findings += ways_around.iter_to_application(survey, label, proxy, backend)
-    return _limit(sorted(inspected), findings)
+    result = _limit(sorted(inspected), findings)
+    return replace(result, has_unloaded_change=survey.has_unloaded_change())
+
+
+def keep_uncured(result: Inspection, previous: Inspection) -> Inspection:
+    """Keep the earlier faults of a proxy that may still be running with them."""
+    if not result.has_unloaded_change:
+        return result
+    kept = (finding for finding in previous.findings if finding.is_in_proxy)
+    return _limit(result.inspected, [*result.findings, *kept])
 
 
 def conclude(
@@ -132,12 +141,11 @@ def _check_addresses(survey: Survey, records: Sequence[SiteRecord]) -> Iterator[
 def _check_written(survey: Survey, records: Sequence[SiteRecord]) -> Iterator[SiteFinding]:
     """Go by the record, because the file may no longer say that the site has a list."""
     for record in records:
-        if (current := survey.find_configuration(record)) is None:
-            continue
-        proxy = current.proxy
-        if record.check:
+        current = survey.find_configuration(record)
+        proxy = current.proxy if current else None
+        if record.check and (proxy or not record.container):  # a port is open without the proxy too
             yield from ways_around.iter_to_application(survey, record.label, proxy, record.backend)
-        if found := survey.find_relay(proxy, record):
+        if proxy and (found := survey.find_relay(proxy, record)):
             yield from relay.judge(proxy, found, record)
 
 

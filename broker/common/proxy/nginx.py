@@ -8,7 +8,9 @@ from pathlib import Path
 from typing import override
 
 from broker.common import path_checks
+from broker.common.clock import wall_clock_s
 from broker.common.errors import ConflictError
+from broker.common.host import container_program
 from broker.common.proxy import nginx_guard, nginx_syntax, site_records
 from broker.common.proxy.configuration import Configuration, Forwarder, Route
 from broker.common.proxy.nginx_template import NginxTemplate, read_endpoints
@@ -23,6 +25,8 @@ PREFIX = "zz-certmesh-"
 """nginx reads a directory in order, and makes the first site on a port its default."""
 SITE_DIRECTORIES = ("sites-enabled", "conf.d", "http.d", "vhosts.d")
 DNS_PORT = 53
+SLACK_S = 2
+"""The clock is read in whole seconds."""
 _REAL_IP = re.compile(r"(?m)^\s*set_real_ip_from\s")
 
 
@@ -83,11 +87,28 @@ class Nginx(Configuration):
                 tuple(self._layout.list_backends(server)),
                 nginx_guard.read(server),
                 is_local=all(_is_local(one.endpoint) for one in server.listens),
+                ports=tuple(sorted({one.port for one in server.listens} - {0})),
             )
 
     @override
     def require_harmless_guard(self, names: Collection[str], port: int) -> None:
         """Accept any, because nginx asks for a certificate only for the site's own names."""
+
+    @override
+    def has_unloaded_change(self) -> bool:
+        """A reload starts new workers. A deleted file leaves its time on the directory."""
+        loaded_at = (
+            wall_clock_s() - container_program.find_newest_age_s(self.proxy.program.pid) + SLACK_S
+        )
+        files = [Path(file) for file in self.files]
+        directories = {Path(pattern).parent for pattern in self._layout.includes if "*" in pattern}
+        return any(self._find_change_time(path) > loaded_at for path in (*files, *directories))
+
+    def _find_change_time(self, path: Path) -> float:
+        try:
+            return self.proxy.locate(path).stat().st_mtime
+        except OSError:
+            return 0
 
     @override
     def mentions(self, text: str) -> bool:

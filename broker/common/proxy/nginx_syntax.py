@@ -3,8 +3,9 @@
 import functools
 import glob
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from itertools import islice
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
@@ -15,6 +16,8 @@ FILES_MAX = 2_000
 FILE_BYTES_MAX = 4 << 20
 PASSES = ("proxy_pass", "grpc_pass", "fastcgi_pass", "uwsgi_pass", "scgi_pass")
 _QUESTION = re.compile(r"[^/]/check/nginx(/|$)")
+VALUES_MAX = 1_000
+_VARIABLE = re.compile(r"\$\{?(\w+)\}?")
 _FILE = re.compile(r"^# configuration file (/.*):\n", re.MULTILINE)
 _TOKEN = re.compile(
     r"""#[^\n]*|"(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])*'|[;{}]|(?:\$\{\w+\}|\\.|[^\s;{\\])+""", re.DOTALL
@@ -65,7 +68,7 @@ class Server:
     names: list[str] = field(default_factory=list)
     listens: list[Listen] = field(default_factory=list)
     targets: list[str] = field(default_factory=list)
-    variables: dict[str, str] = field(default_factory=dict)
+    variables: dict[str, list[str]] = field(default_factory=dict)
     locations: list[Location] = field(default_factory=list, compare=False)
     directives: dict[str, list[str]] = field(default_factory=dict, compare=False)
 
@@ -83,7 +86,7 @@ class Server:
 class Layout(NamedTuple):
     """The servers of the `http` and `stream` blocks, and the whole configuration as one file.
 
-    `includes` are those of the `http` block itself.
+    `includes` are those of the `http` block itself, and `maps` the values of each `map`'s variable.
     """
 
     servers: list[Server]
@@ -91,6 +94,7 @@ class Layout(NamedTuple):
     streams: list[Server]
     flattened: str
     upstreams: dict[str, list[str]]
+    maps: dict[str, list[str]]
 
     def list_backends(self, server: Server) -> Iterator[str]:
         """Yield the addresses to which a server passes requests, as far as they are constant.
@@ -101,9 +105,9 @@ class Layout(NamedTuple):
         for target in server.targets:
             if target.partition("/check/")[0] in checks:
                 continue
-            url = re.sub(r"\$\{?(\w+)\}?", lambda m: server.variables.get(m[1], "/"), target)
-            address = url.rpartition("://")[2].partition("/")[0]
-            yield from self.upstreams.get(address, [address])
+            for url in islice(_substitute(target, self.maps | server.variables), VALUES_MAX):
+                address = url.rpartition("://")[2].partition("/")[0]
+                yield from self.upstreams.get(address, [address])
 
     def list_listens(self, port: int) -> list[Listen]:
         return [one for server in self.servers for one in server.listens if one.port == port]
@@ -185,7 +189,34 @@ def parse(files: Mapping[str, str]) -> Layout:
     for server in servers["http"]:
         server.listens = server.listens or [Listen("80", 80)]
     flattened = "".join(one.text for one in statements)
-    return Layout(servers["http"], includes, servers["stream"], flattened, upstreams)
+    return Layout(
+        servers["http"], includes, servers["stream"], flattened, upstreams, _read_maps(statements)
+    )
+
+
+def _read_maps(statements: Iterable[Statement]) -> dict[str, list[str]]:
+    maps: dict[str, list[str]] = {}
+    values = None
+    for _, words, end, _ in statements:
+        if end == "{" and words[:1] == ("map",):
+            values = maps.setdefault(words[-1].removeprefix("$"), [])
+        elif end == "}":
+            values = None
+        elif values is not None and words[:1] != ("include",):
+            values += words[1:2]
+    return maps
+
+
+def _substitute(
+    text: str, variables: Mapping[str, list[str]], depth: int = DEPTH_MAX
+) -> Iterator[str]:
+    """Yield the text with each value that its variables can have. Any other ends the address."""
+    if not (match := _VARIABLE.search(text)):
+        yield text
+        return
+    for value in variables.get(match[1], ["/"]) if depth else ["/"]:
+        rest = text[: match.start()] + value + text[match.end() :]
+        yield from _substitute(rest, variables, max(depth - 1, 0))
 
 
 def _leave_block(blocks: list[str], location: Location | None) -> Location | None:
@@ -205,7 +236,7 @@ def _add_directive(
     elif name in PASSES:
         server.targets += arguments
     elif name == "set" and arguments:
-        server.variables[arguments[0].removeprefix("$")] = arguments[-1]
+        server.variables.setdefault(arguments[0].removeprefix("$"), []).append(arguments[-1])
 
 
 def covers(server_name: str, name: str) -> bool:

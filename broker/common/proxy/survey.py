@@ -3,7 +3,7 @@
 Call this as root.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import cached_property
 from typing import NamedTuple
@@ -37,11 +37,18 @@ class Survey:
         self.records = site_records.list_all()
         self._containers = list(container_lookup.list_all(containers.ENGINES))
         self._locator = applications.Locator([container for _, container in self._containers])
+        self._has_unreadable = False
         self._relays: dict[str, relay.Relay | None] = {}
         self.configurations = {_identify(known.proxy): known} if known else {}
         for proxy in self._iter_proxies():
-            with suppress(MeshError, OSError, ValueError):
+            try:
                 self.configurations[_identify(proxy)] = kinds.load(proxy)
+            except MeshError, OSError, ValueError:
+                self._has_unreadable = True
+
+    def has_unloaded_change(self) -> bool:
+        found = self.configurations.values()
+        return self._has_unreadable or any(current.has_unloaded_change() for current in found)
 
     def _iter_proxies(self) -> Iterator[Proxy]:
         """Take a container for a proxy if it has a site of certmesh's, or publishes HTTPS."""
@@ -95,6 +102,18 @@ class Survey:
             for link in self._links_by_port.get(port, ())
             if self._locator.locate(link.proxy, link.backend).endpoints & application.endpoints
         ]
+
+    def list_public_links(
+        self, application: Application, is_closed: Callable[[Forwarder], bool]
+    ) -> list[Link]:
+        """Return the sites by which other machines reach it, also through one on loopback."""
+        links = self.list_links(application)
+        for link in links:
+            if link.site.is_local and not is_closed(link.site):
+                for port in link.site.ports:
+                    relay_site = self.locate(link.proxy, f"{applications.THIS_HOST}:{port}")
+                    links += [one for one in self.list_links(relay_site) if one not in links]
+        return [link for link in links if not (link.site.is_local or is_closed(link.site))]
 
 
 def _identify(proxy: Proxy) -> tuple[str, str]:

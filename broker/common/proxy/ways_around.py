@@ -18,12 +18,11 @@ def iter_to_application(
     """Yield how clients reach a guarded application, except by sites for `replaced` names."""
     application = survey.locate(proxy, backend)
     if application.exposure:
-        yield _build_finding(label, application.exposure)
+        yield _build_finding(label, application.exposure, is_in_proxy=False)
     others: dict[str, set[str]] = {}
-    for link in survey.list_links(application):
-        site = link.site
-        if not (site.is_local or site.asks_for(label) or site.name in replaced):
-            others.setdefault(link.proxy.title, set()).add(site.name)
+    for link in survey.list_public_links(application, lambda site: site.asks_for(label)):
+        if link.site.name not in replaced:
+            others.setdefault(link.proxy.title, set()).add(link.site.name)
     for title, names in others.items():
         detail = (
             f"{title} also passes {abbreviate_list(sorted(names))} to {backend}, where a client "
@@ -40,7 +39,7 @@ def iter_in_guard(name: str, guard: Guard) -> Iterator[SiteFinding]:
             "stranger"
         )
         code = ProblemCode.SITE_GUARD_UNSAFE
-        yield SiteFinding(code, guard.service, detail, command=REWRITE_COMMAND)
+        yield SiteFinding(code, guard.service, detail, command=REWRITE_COMMAND, is_in_proxy=True)
     for gap in guard.gaps:
         yield _build_finding(guard.service, gap)
 
@@ -51,6 +50,13 @@ def list_guarded(survey: Survey, proxy: Proxy, backend: str) -> set[str]:
     return {link.site.guard.service for link in links if link.site.guard} - {""}
 
 
-def _build_finding(label: str, gap: Gap) -> SiteFinding:
+def _build_finding(label: str, gap: Gap, *, is_in_proxy: bool = True) -> SiteFinding:
     code = ProblemCode.CHECK_AVOIDABLE
-    return SiteFinding(code, label, gap.detail, gap.advice, is_acceptable=gap.is_acceptable)
+    return SiteFinding(
+        code,
+        label,
+        gap.detail,
+        gap.advice,
+        is_acceptable=gap.is_acceptable,
+        is_in_proxy=is_in_proxy,
+    )

@@ -19,7 +19,8 @@ class SiteFinding(Body, frozen=True, omit_defaults=True):
 
     `advice` says what to do. If a certmesh command on that host is the cure, `command` has it,
     without `sudo`, and `advice` is what comes first, if anything. `is_acceptable` marks a way to
-    the application that `--backend-exposed` accepts.
+    the application that `--backend-exposed` accepts, and `is_in_proxy` a fault that lasts until a
+    proxy has loaded its cure.
     """
 
     code: ids.Text
@@ -28,10 +29,15 @@ class SiteFinding(Body, frozen=True, omit_defaults=True):
     advice: ids.Text = ""
     command: ids.Text = ""
     is_acceptable: bool = False
+    is_in_proxy: bool = False
 
 
 class Inspection(Body, frozen=True):
-    """The findings, and the services whose proxy could be read. The others are not inspected."""
+    """The findings, and the services whose proxy could be read. The others are not inspected.
+
+    With `has_unloaded_change`, a running proxy may have another configuration than was read.
+    """
 
     inspected: Annotated[tuple[ids.Text, ...], Meta(max_length=INSPECTED_MAX)] = ()
     findings: Annotated[tuple[SiteFinding, ...], Meta(max_length=FINDINGS_MAX)] = ()
+    has_unloaded_change: bool = False

@@ -42,6 +42,7 @@ def make_proxy(kind, output, files=None, taken=()):
         run=lambda *_: output,
         read=lambda path: (files or {}).get(str(path), ""),
         translate=str,
+        locate=Path,
         is_port_taken=lambda port: port in taken,
     )
     proxy.look_up_in_hosts = lambda name: process.Proxy.look_up_in_hosts(proxy, name)

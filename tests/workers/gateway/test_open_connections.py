@@ -231,8 +231,14 @@ def test_older_guard_is_unclosable_and_its_header_is_ignored(host):
             assert is_open(anna)
             assert not host.requests
             host.record("wiki")
+            earlier = host.connect()
             await host.visit("anna", "wiki")
+            await until(lambda: host.requests)
             assert (await host.settle()).unclosable == ("wiki",)
+            host.connect()  # to another site, and later
+            reset(earlier)
+            site_lists.disallow(host.node, "anna", "chat")
+            assert (await host.settle()).unclosable == ()
 
     asyncio.run(run())
 
@@ -321,13 +327,12 @@ def test_full_table_keeps_its_entries_and_room_for_upgrades():
     table = connections.ConnectionTable(connections.Saved())
     visit = connections.Visit("chat", "nginx", "certificate")
     for port in range(connections.UPGRADED_MAX):
-        table.add(f"10.0.0.1 {port}", visit, 0, is_upgrade=False)
-    table.add("10.0.0.2 1", visit, 0, is_upgrade=True)
+        table.add(f"10.0.0.1 {port}", visit, is_upgrade=False)
+    table.add("10.0.0.2 1", visit, is_upgrade=True)
     clients = [target.client for target in table.build_request().targets]
     assert len(clients) == connections.ORDINARY_MAX + 1
     assert (clients[0], clients[-1]) == ("10.0.0.1 0", "10.0.0.2 1")
-    assert table.list_missed(1) == {"chat"}
-    assert not table.list_missed(connections.MISSED_S)
+    assert table.list_missed() == {"chat"}
 
 
 def test_labels_in_a_url_are_reported(host):

@@ -179,3 +179,14 @@ def test_host_without_the_unit_is_not_inspected(host):
     assert host.run()[0].inspection.inspected == ()
     absent.rename(socket_file)
     assert host.run(10)[0].inspection.inspected == ("photos",)
+
+
+def test_fault_of_a_proxy_lasts_until_its_cure_is_loaded(host):
+    host.list_sites(PHOTOS)
+    finding = msgspec.structs.replace(OPEN.findings[0], is_in_proxy=True)
+    host.answer = Inspection(("photos",), (finding,))
+    host.run()
+    host.answer = Inspection(has_unloaded_change=True)
+    assert host.list_faults(30) == host.list_faults(120) == [["check.avoidable"]]
+    host.answer = Inspection(("photos",))
+    assert host.list_faults(120) == [[]]

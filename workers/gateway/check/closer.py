@@ -32,6 +32,8 @@ SURVEY_MS = 60_000
 SURVEY_COUNT = 4_000
 """With this many new connections, it does so at once."""
 RETRY_MS = 2_000
+MISSED_MS = 600_000
+"""How often root looks whether the connections that are not on record have ended."""
 TIMEOUT_S = 40.0
 SETTLE_S = 2
 """A directory that has changed this recently can change again without getting a new time."""
@@ -49,6 +51,7 @@ class ConnectionCloser:
         self._records_time: float | None = None
         self._socket = root_sockets.locate(paths.home, "disconnect")
         self._failed: set[str] = set()
+        self._recounted: set[str] = set()
         self._retry_ms = 0
         self._asked_ms = monotonic_ms()
         self._task: asyncio.Task[None] | None = None
@@ -61,7 +64,6 @@ class ConnectionCloser:
             self._table.add(
                 request.headers.get(CLIENT_HEADER, ""),
                 Visit(site.service, site.proxy, certificate),
-                wall_clock_s(),
                 is_upgrade=bool(request.headers.get(UPGRADE_HEADER)),
             )
 
@@ -70,6 +72,7 @@ class ConnectionCloser:
         self._read_records()
         now = wall_clock_s()
         self._table.judge(lambda visit: checker.is_withdrawn(*visit, now))
+        self._recounted = self._table.list_missed()  # a removal says whether those are left
         if self._table.list_closing():
             self._failed.clear()  # a removal does not wait for the next retry
 
@@ -82,13 +85,13 @@ class ConnectionCloser:
         )
 
     def _list_closing(self) -> set[str]:
-        return self._table.list_closing() - self._failed
+        return (self._table.list_closing() | self._recounted) - self._failed
 
     def _list_unclosable(self, asked: set[str]) -> set[str]:
         """Return where connections may outlive a removal, given the sites that are in use."""
         if not (self._services and os.access(self._socket, os.W_OK)):
             return asked | self._services
-        unsure = self._failed | self._table.list_missed(wall_clock_s())
+        unsure = self._failed | self._table.list_missed()
         return (asked - self._services) | (unsure & self._services)
 
     def poll(self) -> None:
@@ -114,18 +117,26 @@ class ConnectionCloser:
             return True
         if self._failed:
             return waited_ms >= self._retry_ms
+        if self._table.list_missed():
+            wait_ms = RETRY_MS if self._table.needs_snapshot else MISSED_MS
+            if waited_ms >= wait_ms:
+                return True
         new_count = self._table.new_count
         return new_count >= SURVEY_COUNT or (new_count > 0 and waited_ms >= SURVEY_MS)
 
     async def _update(self) -> None:
         request = self._table.build_request()
+        recounted = self._recounted
         try:
             async with asyncio.timeout(TIMEOUT_S):
                 reply = await _ask_root(self._socket, request)
         except (OSError, MalformedMessageError) as error:
             reason = f"{self._socket} did not answer: {error}"
-            reply = messages.Reply(failures={target.service: reason for target in request.targets})
+            services = (*(target.service for target in request.targets), *request.unknown)
+            reply = messages.Reply(failures=dict.fromkeys(services, reason))
         self._table.apply(request, reply)
+        if self._recounted is recounted:
+            self._recounted = set()
         for service in reply.failures.keys() - self._failed:
             log(EventName.SITE_DISCONNECT_FAILED, service=service, reason=reply.failures[service])
         self._failed = set(reply.failures)
@@ -144,9 +155,13 @@ class ConnectionCloser:
         self._records_time = changed_at
         sites = [site for site in site_records.list_all() if site.home == str(self._paths.home)]
         self._services = {site.label for site in sites if messages.names_clients(site)}
-        for service in self._unfollowed & self._services:  # its earlier visitors outlast a reload
-            self._table.note_missed(service, wall_clock_s())
-        self._unfollowed = {site.label for site in sites if site.text} - self._services
+        settled = self._services - {site.label for site in sites if site.trial}
+        for service in self._unfollowed & settled:  # its earlier visitors outlast a reload
+            self._table.note_missed(service)
+            self._recounted = self._recounted | {service}
+        self._unfollowed = {
+            site.label for site in sites if site.text and UPGRADE_HEADER not in site.text
+        }
         self._table.keep_only(self._services)
 
     def _load(self) -> Saved:

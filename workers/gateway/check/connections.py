@@ -16,8 +16,6 @@ from broker.wire.revocation.site_lists import ASKED_MAX
 UPGRADED_MAX = messages.TARGETS_MAX
 ORDINARY_MAX = UPGRADED_MAX * 2 // 3
 """The rest of the table is kept for upgraded connections."""
-MISSED_S = 86_400
-"""How long a connection that could not be recorded is assumed to last."""
 
 
 class Visit(NamedTuple):
@@ -44,7 +42,7 @@ class Saved(msgspec.Struct, frozen=True):
     """The table as a file has it: each certificate once, with its clients."""
 
     clients: dict[str, list[tuple[str, tuple[str, ...], str, tuple[int, ...]]]] = {}
-    missed_at: dict[str, int] = {}
+    unknown: dict[str, tuple[int, ...] | None] = {}
 
 
 class ConnectionTable:
@@ -61,19 +59,19 @@ class ConnectionTable:
             for certificate, clients in saved.clients.items()
             for client, services, proxy, inodes in clients
         }
-        self._missed_at = dict(saved.missed_at)
+        self._unknown = dict(saved.unknown)
         self._withdrawn: set[Visit] = set()
         self._asked: dict[str, Connection] = {}
         self.new_count = len(self._connections)
         self.has_unsaved_upgrade = False
 
-    def add(self, client: str, visit: Visit, now: int, *, is_upgrade: bool) -> None:
+    def add(self, client: str, visit: Visit, *, is_upgrade: bool) -> None:
         """Record an admission. The client may have reconnected, so its socket is unknown again."""
         known = self._connections.get(client)
         if known is None:
             has_room = len(self._connections) < (UPGRADED_MAX if is_upgrade else ORDINARY_MAX)
             if not (has_room and messages.CLIENT.fullmatch(client)):
-                self.note_missed(visit.service, now)
+                self.note_missed(visit.service)
                 return
         services: tuple[str, ...] = (visit.service,)
         if known and known.certificate == visit.certificate:
@@ -83,8 +81,14 @@ class ConnectionTable:
             self.new_count += 1
         self.has_unsaved_upgrade |= is_upgrade
 
-    def note_missed(self, service: str, now: int) -> None:
-        self._missed_at[service] = now
+    def note_missed(self, service: str) -> None:
+        """Take any connection that is open now, and not in the table, for one to this site."""
+        if service in self._unknown or len(self._unknown) < ASKED_MAX:
+            self._unknown[service] = None
+
+    @property
+    def needs_snapshot(self) -> bool:
+        return None in self._unknown.values()
 
     def keep_only(self, services: Container[str]) -> None:
         """Forget the visits to other sites, which have been removed or opened to everyone."""
@@ -95,6 +99,7 @@ class ConnectionTable:
             elif kept != connection.services:
                 self._connections[client] = connection._replace(services=kept)
         self._withdrawn = {visit for visit in self._withdrawn if visit.service in services}
+        self._unknown = {name: one for name, one in self._unknown.items() if name in services}
 
     def judge(self, is_withdrawn: Callable[[Visit], bool]) -> None:
         self._withdrawn = set(filter(is_withdrawn, self._collect_visits()))
@@ -102,17 +107,15 @@ class ConnectionTable:
     def list_closing(self) -> set[str]:
         return {visit.service for visit in self._withdrawn}
 
-    def list_missed(self, now: int) -> set[str]:
+    def list_missed(self) -> set[str]:
         """Return the services that may have a connection that is not in the table."""
-        newest = sorted(self._missed_at.items(), key=lambda item: -item[1])[:ASKED_MAX]
-        self._missed_at = {service: at for service, at in newest if now - at < MISSED_S}
-        return set(self._missed_at)
+        return set(self._unknown)
 
     def build_request(self) -> messages.Request:
         """Ask about every connection, and have those closed whose holder has lost access."""
         self._asked = dict(self._connections)
         self.new_count = 0
-        return messages.Request(tuple(map(self._build_target, self._asked)))
+        return messages.Request(tuple(map(self._build_target, self._asked)), dict(self._unknown))
 
     def apply(self, request: messages.Request, reply: messages.Reply) -> None:
         """Take in the reply. It says nothing about a client that has been admitted meanwhile."""
@@ -123,11 +126,15 @@ class ConnectionTable:
                     self._connections[target.client] = connection._replace(inodes=inodes)
                 else:
                     del self._connections[target.client]
+        for service, inodes in reply.unknown.items():
+            if self._unknown.get(service, ()) == request.unknown.get(service):
+                self._unknown[service] = inodes
+        self._unknown = {name: one for name, one in self._unknown.items() if one != ()}
         self._asked = {}
         self._withdrawn &= self._collect_visits()
 
     def export(self) -> Saved:
-        saved = Saved(missed_at=dict(self._missed_at))
+        saved = Saved(unknown=dict(self._unknown))
         for client, (services, proxy, certificate, inodes) in self._connections.items():
             saved.clients.setdefault(certificate, []).append((client, services, proxy, inodes))
         self.has_unsaved_upgrade = False

@@ -51,8 +51,9 @@ SEPARATE_MAX = 8
 class _Run(threading.Thread):
     """One inspection. It has no `report` if the unit is there, but gave no answer."""
 
-    def __init__(self, paths: Paths, settings: Settings) -> None:
+    def __init__(self, paths: Paths, settings: Settings, found: Inspection) -> None:
         super().__init__(daemon=True)
+        self.found = found
         self._paths = paths
         self._settings = settings
         self.started_ms = boottime_ms()
@@ -78,7 +79,8 @@ class _Run(threading.Thread):
             found = _ask_unit(root_sockets.locate(home, "inspect"))
         except FileNotFoundError, ConnectionRefusedError, PermissionError:
             return self.uninspected
-        findings = inspection.conclude(found, home, configs, self._settings).findings
+        self.found = inspection.keep_uncured(found, self.found)
+        findings = inspection.conclude(self.found, home, configs, self._settings).findings
         return InspectionReport(found.inspected, self.uninspected.exposed, summarize(findings))
 
 
@@ -130,6 +132,7 @@ class SiteInspector:
         self._not_before_ms = 0
         self._silent_since_ms: int | None = None
         self._silences = self._rechecks = 0
+        self._found = Inspection()
         self._faults: tuple[SiteFault, ...] = ()
 
     @property
@@ -149,7 +152,7 @@ class SiteInspector:
             self.request()
         if self._run is None and self._get_delay_ms() == 0:
             self._due_ms = None
-            self._run = _Run(self._paths, self._checked.settings)
+            self._run = _Run(self._paths, self._checked.settings, self._found)
             self._run.start()
             if has_once_flag():  # a timer member has no next iteration
                 ctx.extend_heartbeat_deadline(TIMEOUT_S * 1000)
@@ -169,6 +172,7 @@ class SiteInspector:
             self._retry(ctx, run)
             return
         ctx.ask(ReportInspection(site_reports.fit_inspection(run.report)), Ack)
+        self._found = run.found
         self._silent_since_ms = None
         self._silences = 0
         self._not_before_ms = run.started_ms + GAP_MS

@@ -1,6 +1,7 @@
 """What the inspection finds in a host's proxies, containers and listeners."""
 
 import json
+import os
 import subprocess
 from dataclasses import replace
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -13,6 +14,7 @@ import pytest
 
 from broker.common.deploy.service import ServiceDescription
 from broker.common.errors import ConflictError
+from broker.common.host import container_program
 from broker.common.proxy import answers, inspection, kinds, nginx_template, relay, site_records
 from broker.common.proxy.caddy import Caddy
 from broker.common.settings.sections import Settings
@@ -33,6 +35,7 @@ AVOIDABLE = "check.avoidable"
 UNSAFE = "site.guard_unsafe"
 PASS = "proxy_pass http://app;"
 HOST = "proxy_set_header Host $host;"
+ON_LOOPBACK = "server { listen 127.0.0.1:81; location / { proxy_pass http://127.0.0.1:3000; } }"
 OLD_NGINX = """server { server_name files.lan; auth_request /.certmesh-check;
     proxy_set_header Remote-User $certmesh_user;
     location / { proxy_pass http://127.0.0.1:4000; }
@@ -136,6 +139,11 @@ def test_proxy_in_a_container_finds_its_neighbor_by_name(host, application, is_o
         ("upstream app { server localhost:3000 weight=2; }", "proxy_pass http://app/;", True),
         ("upstream app { server localhost:3001; }", "proxy_pass http://app;", False),
         ("", "proxy_pass http://10.0.0.9:3000;", False),
+        ("", "set $a 127.0.0.1:3000; proxy_pass http://$a; } location /b { set $a b:1;", True),
+        ("map $host $p { a 3001; default 3000; }", "proxy_pass http://127.0.0.1:$p;", True),
+        ("", "set $a $a$a; proxy_pass http://$a;", False),
+        (ON_LOOPBACK, "proxy_pass http://localhost:81;", True),
+        (ON_LOOPBACK, "proxy_pass http://localhost:82;", False),
         ("} stream { server { listen 81; proxy_pass 127.0.0.1:3000; } } http {", "", True),
     ],
 )
@@ -341,3 +349,21 @@ def test_nothing_is_inspected_while_a_command_changes_the_sites():
         assert inspection.inspect_host(Path(GUARDED.home)) is None
     with site_records.lock_for_reading():
         assert inspection.inspect_host(Path(GUARDED.home)) is not None
+
+
+def test_open_port_is_found_without_the_proxy(host):
+    host.listeners[3000] = [ip_address("::")]
+    host.record()
+    result = inspection.inspect(host.survey(None), Path(GUARDED.home))
+    assert (result.inspected, [one.code for one in result.findings]) == ((), [AVOIDABLE])
+
+
+@pytest.mark.parametrize(("age_s", "is_unloaded"), [(0, False), (3600, True)])
+def test_nginx_file_that_is_newer_than_the_workers_is_not_loaded(
+    monkeypatch, tmp_path, age_s, is_unloaded
+):
+    assert 0 < container_program.find_newest_age_s(os.getpid()) < 86_400
+    monkeypatch.setattr(container_program, "find_newest_age_s", lambda _: age_s)
+    current = load_nginx("")
+    current.proxy.locate = lambda _: tmp_path
+    assert current.has_unloaded_change() == is_unloaded
