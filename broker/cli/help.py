@@ -92,7 +92,7 @@ EXAMPLES: Mapping[str, Sequence[str]] = {
     "person": ("person list", "person allow ben photos", "person revoke anna --dry-run"),
     "person list": ("person list",),
     "person show": ("person show anna",),
-    "person restore": ("person restore", "person restore --dry-run"),
+    "person restore-lists": ("person restore-lists", "person restore-lists --dry-run"),
     "person allow": ("person allow ben photos wiki", "person allow device:kiosk photos@birch"),
     "person disallow": ("person disallow anna photos", "person disallow anna photos --wait 1m"),
     "person assign": ("person assign ipad ben", "person assign ipad --none"),

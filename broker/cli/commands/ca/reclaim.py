@@ -59,7 +59,8 @@ def _describe_losses(ctx: CLIContext, view: ReclaimView) -> None:
         ctx.screen.warn(
             ProblemCode.SITE_LIST_LOST,
             t"these sites lose their lists, and admit nobody until "
-            t"{ctx.format_command('person restore')} puts those back: {', '.join(view.lists)}",
+            t"{ctx.format_command('person restore-lists')} puts those back: "
+            t"{', '.join(view.lists)}",
         )
 
 

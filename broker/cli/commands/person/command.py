@@ -106,7 +106,7 @@ def disallow(
         "show": listing.show,
         "allow": allow,
         "disallow": disallow,
-        "restore": restore.restore,
+        "restore-lists": restore.restore,
         "assign": access.set_owner,
         "revoke": revoke.revoke,
     },

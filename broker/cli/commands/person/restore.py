@@ -1,4 +1,4 @@
-"""`certmesh person restore`: put back the lists that a restore, reclaim or rejoin has emptied."""
+"""`certmesh person restore-lists`: put back the lists that a recovery has emptied."""
 
 import shlex
 
@@ -22,7 +22,7 @@ WAIT_MS = 15_000
 NAME_LENGTH_MAX = 253
 
 
-@click.command(cls=CommandWithGlobalOptions)
+@click.command("restore-lists", cls=CommandWithGlobalOptions)
 @click.argument("sites", nargs=-1, metavar="[SITE]...")
 @click.option("--dismiss", is_flag=True, help="End the problem, and put nobody back.")
 @click.option("--dry-run", is_flag=True, help="Show who would return, and change nothing.")

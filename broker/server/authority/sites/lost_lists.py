@@ -19,7 +19,7 @@ from broker.wire.journal.facts import MergeConflict, MergeConflictReviewed
 from broker.wire.journal.records.failover import LOST_LIST_RULE
 from broker.wire.monitoring.problems import Problem, ProblemCode, build_action, build_problem
 
-COMMAND = "certmesh person restore"
+COMMAND = "certmesh person restore-lists"
 REVIEWS_SCANNED_MAX = 1_000
 SITES_LISTED_MAX = 5
 

@@ -1,4 +1,4 @@
-"""Handle `certmesh person restore`: put back the lists that ended with their hosts' identities.
+"""Put back the lists that ended with their hosts' identities.
 
 An entry returns under its former grant ID. A withdrawal that a host reports later, or that a merge
 brings, therefore still ends it.

@@ -329,7 +329,7 @@ def _build_deployment(service: str, report: DeploymentReport | None) -> Replacem
     if setup.backend and setup.container:
         notes.append("first start the container")
     if setup.has_list:
-        notes.append("afterward, certmesh person restore on the primary puts its list back")
+        notes.append("afterward, certmesh person restore-lists on the primary puts its list back")
     if setup.has_command:
         notes.append("append its reload command: -- COMMAND")
     return _on_host(*add_command.list_words(describe_options(report, setup)), note="; ".join(notes))

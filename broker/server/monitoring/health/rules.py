@@ -330,7 +330,9 @@ RULES: Mapping[str, ProblemRule] = {
     Code.SETTINGS_INVALID: ProblemRule("warning", "node", AlertAfter(), "certmesh config validate"),
     Code.SITE_BROKEN: ProblemRule("warning", "mesh", AlertAfter(), "certmesh doctor"),
     Code.SITE_GUARD_UNSAFE: ProblemRule("error", "mesh", AlertAfter(), "certmesh cert rewrite"),
-    Code.SITE_LIST_LOST: ProblemRule("warning", "mesh", AlertAfter(), "certmesh person restore"),
+    Code.SITE_LIST_LOST: ProblemRule(
+        "warning", "mesh", AlertAfter(), "certmesh person restore-lists"
+    ),
     Code.SITE_RELAYED: ProblemRule("warning", "mesh", AlertAfter(), "certmesh doctor"),
     Code.SSH_CA_REVOKED: ProblemRule(
         "warning",

@@ -1,4 +1,4 @@
-"""`certmesh person restore`, after the host nas has rejoined."""
+"""`certmesh person restore-lists`, after the host nas has rejoined."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from broker.common.runtime.exit_codes import Exit
 from tests.support.cli.real_console import running_console
 from tests.support.mesh.site_lists import add_service, add_site, list_sites, make_device
 
-RESTORE = ("--operator", "ann", "--timeout", "1s", "person", "restore")
+RESTORE = ("--operator", "ann", "--timeout", "1s", "person", "restore-lists")
 RESTORED = {"photos@nas": ("anna", "ben")}
 
 
@@ -27,7 +27,7 @@ def real_mesh(make_mesh):
 
 
 def is_reported(certmesh):
-    return "person restore" in certmesh("status").out
+    return "person restore-lists" in certmesh("status").out
 
 
 def test_yes_suffices_only_once_all_hosts_have_reported(real_mesh, certmesh):

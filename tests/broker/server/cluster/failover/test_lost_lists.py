@@ -138,7 +138,10 @@ def test_reclaim_names_its_lists_and_keeps_the_successors_removals(open_mesh, su
     view = mesh.reclaim()
     atlas = mesh[OLD]
     assert list_former(atlas) == {"photos": ("anna",), "wiki": ("anna",)}
-    assert (view.lists, view.steps[-1].command) == (("photos", "wiki"), "certmesh person restore")
+    assert (view.lists, view.steps[-1].command) == (
+        ("photos", "wiki"),
+        "certmesh person restore-lists",
+    )
     assert len(list_problems(atlas, LOST)) == 1
     for label in view.lists:
         add_service(mesh, "atlas", label)
