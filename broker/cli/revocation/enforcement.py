@@ -17,7 +17,7 @@ from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.common.clock import boottime_ms
 from broker.common.display import renamed_commands, revocation_report
 from broker.common.display.formatting import format_count, format_date
-from broker.common.errors import DeadlineError, MeshError, NotFoundError
+from broker.common.errors import DeadlineError, ForbiddenError, MeshError, NotFoundError
 from broker.common.runtime.exit_codes import Exit
 from broker.common.sentences import Command, Sentence, Wording
 from broker.common.text import abbreviate_list
@@ -89,8 +89,11 @@ def _fetch(api: APIClient, name: str = "") -> wire.RevocationReport:
         return revocation_report.build(hosts, proxies, None)
 
 
-def _poll(ctx: CLIContext, verifier: Verifier, wait_ms: int) -> wire.RevocationReport:
-    """Wait until no online host lacks a change. Return the last report, or an empty one."""
+def _poll(ctx: CLIContext, verifier: Verifier, wait_ms: int) -> wire.RevocationReport | None:
+    """Wait until no online host lacks a change. Return the last report, or an empty one.
+
+    Return None if the caller may revoke, but not read the report, as with the scope `invite`.
+    """
     api = ctx.create_api_client()
     report = wire.RevocationReport(wire.EnforcementReport())
 
@@ -101,7 +104,10 @@ def _poll(ctx: CLIContext, verifier: Verifier, wait_ms: int) -> wire.RevocationR
         return None if reach is not None and reach.lacking else True
 
     with suppress(MeshError):
-        poll_until_result_or_timeout(poll, wait_ms)
+        try:
+            poll_until_result_or_timeout(poll, wait_ms)
+        except ForbiddenError:
+            return None
     return report
 
 
@@ -274,9 +280,11 @@ class Report:
         return max(0, self._started_ms + self._wait_ms - boottime_ms())
 
     def _wait_for(self, verifier: Verifier) -> None:
-        report = _poll(self._ctx, verifier, self._get_wait_ms())
+        answer = _poll(self._ctx, verifier, self._get_wait_ms())
+        report = answer or wire.RevocationReport(wire.EnforcementReport())
         reach = getattr(report.enforcement, verifier)
-        self._reaches[verifier] = reach or self._reaches.get(verifier)
+        if answer:
+            self._reaches[verifier] = reach or self._reaches.get(verifier)
         if verifier == "proxies" and report.checks is not None:
             self._add_proxies(reach, report.checks, report.unreported)
         elif reach is not None:

@@ -8,13 +8,14 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from broker.common.errors import ConflictError, NotPrimaryError
+from broker.common.errors import ConflictError, ForbiddenError, NotPrimaryError
 from broker.common.runtime.exit_codes import Exit
 from broker.wire.cluster.failover import StandbyListView
 from broker.wire.hosts.approval import ApprovalListView, ApprovalView
 from broker.wire.hosts.enrollment import InviteListView, InviteView
 from broker.wire.hosts.roster import MemberView, RevocationAnswer
 from broker.wire.people.tokens import TokensView, TokenView
+from broker.wire.revocation.enforcement import EnforcementReport, Reach, RevocationReport
 from tests.support.cli.cli_runner import Certmesh, CommandResult
 from tests.support.cli.fake_console import FakeConsole
 from tests.support.cli.sample_views import (
@@ -39,6 +40,7 @@ GET_REPLIES: Mapping[str, msgspec.Struct] = {
     f"{NAS}/reach": REACH,
     "/v1/tokens": TokensView((TOKEN,)),
     "/v1/ca": authority(),
+    "/v1/revocation-report": RevocationReport(EnforcementReport(Reach(3), Reach(1), Reach())),
     "/v1/standbys": sample_standby_list(sample_primary_entry(), standby("nas")),
     "/v1/invites": InviteListView((InviteView("5ad0" * 16, "nas", (), NOW, "revoked"),)),
 }
@@ -71,6 +73,16 @@ def test_conflict_exits_0_if_the_change_was_already_made_and_9_otherwise(
         for form in ((), ("--json",)):
             result = certmesh(*line.split(), "--yes", *form)
             assert result.status == status, (line, result.out, result.err)
+
+
+@pytest.mark.parametrize(
+    ("error", "status"), [(ForbiddenError, Exit.OK), (ConflictError, Exit.WAITING)]
+)
+def test_caller_that_may_not_read_the_report_has_not_failed(console, certmesh, error, status):
+    console.answer("GET", "/v1/invites", GET_REPLIES["/v1/invites"])
+    console.set_error_reply(*COMMANDS["invite revoke nas"], ConflictError("done", already=True))
+    console.set_error_reply("GET", "/v1/revocation-report", error("no"))
+    assert certmesh("invite", "revoke", "nas", "--yes").status == status
 
 
 @pytest.mark.usefixtures("real_mesh")
