@@ -141,11 +141,13 @@ def test_guest_revoke_of_an_account_needs_a_ca_that_knows_accounts(
     assert certmesh(*words).body["code"] == "not_found"
     client = GuestACMEClient("192.0.2.9", "lego", BEGAN, account_id="ab12" * 8)
     console.answer("GET", GUEST, replace(PRINTER_VIEW, clients=(client,)))
+    console.report_enforcement()
     assert certmesh(*words).status == Exit.OK
     assert get_last_body(console, f"{GUEST}/revoke")["account"] == "ab12"
 
 
 def test_member_reach_waits_for_the_last_node(console: FakeConsole, certmesh: Certmesh) -> None:
+    console.report_enforcement()
     done = RevocationAnswer("pi", "ab" * 16, ("01",), 7, 3, 3)
     waiting = replace(done, enforced_by=2, lacking=("nas",))
     console.set_reply_sequence("GET", "/v1/members/pi/reach", waiting, waiting, done)

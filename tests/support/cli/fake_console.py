@@ -18,6 +18,7 @@ from broker.common.errors import MeshError
 from broker.wire.command_spans import pack
 from broker.wire.mesh_api import ProblemDocument
 from broker.wire.people.operator_names import OPERATOR_HEADER
+from broker.wire.revocation.enforcement import EnforcementReport, Reach, RevocationReport
 from tests.support.cli.sample_views import endpoint
 
 NOT_FOUND = 404
@@ -46,6 +47,11 @@ class FakeConsole:
     def answer(self, method: str, path: str, reply: msgspec.Struct) -> None:
         """Set the reply for a method and path."""
         self.answers[method, path] = (200, msgspec.json.encode(reply), {})
+
+    def report_enforcement(self) -> None:
+        """Say that nothing lags behind a revocation."""
+        parts = EnforcementReport(nodes=Reach(3), key_holders=Reach(1), proxies=Reach())
+        self.answer("GET", "/v1/revocation-report", RevocationReport(parts))
 
     def set_reply_sequence(self, method: str, path: str, *replies: msgspec.Struct) -> None:
         """Set a sequence of replies for a method and path. The last one repeats."""

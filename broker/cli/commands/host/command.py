@@ -293,7 +293,7 @@ def _report_open_invite(ctx: CLIContext, answer: RevocationAnswer) -> None:
 
 @member.command()
 @click.argument("host", type=HOST)
-@revoking.WAIT_OPTION
+@click.option("--wait", type=DURATION, default="0s", metavar="DUR", help="Wait up to DUR for them.")
 @pass_session
 def reach(ctx: CLIContext, *, host: str, wait: Duration) -> int:
     """Show which hosts enforce the revocation of HOST.

@@ -236,8 +236,9 @@ def test_member_revoke_lists_nodes_that_do_not_enforce_the_revocation_yet(
     console: FakeConsole, certmesh: Certmesh
 ) -> None:
     console.answer("POST", REVOKE, make_revocation_reply("pi", away=("laptop",)))
+    console.report_enforcement()
     result = certmesh("member", "revoke", "nas", "--yes")
-    assert result.status == Exit.OK
+    assert result.status == Exit.WAITING
     assert "not yet enforced by pi" in result.out
     assert "not reporting): laptop" in result.out
 
@@ -246,6 +247,7 @@ def test_member_revoke_wait_returns_when_all_online_nodes_enforce_it(
     console: FakeConsole, certmesh: Certmesh
 ) -> None:
     console.answer("POST", REVOKE, make_revocation_reply("pi", "tv"))
+    console.report_enforcement()
     console.set_reply_sequence(
         "GET", REACH, make_revocation_reply("tv"), make_revocation_reply(away=("laptop",))
     )
@@ -256,6 +258,7 @@ def test_member_revoke_wait_returns_when_all_online_nodes_enforce_it(
 
 @pytest.mark.long
 def test_member_revoke_wait_timeout_exits_8(console: FakeConsole, certmesh: Certmesh) -> None:
+    console.report_enforcement()
     console.answer("POST", REVOKE, make_revocation_reply("pi"))
     console.answer("GET", REACH, make_revocation_reply("pi"))
     result = certmesh("member", "revoke", "nas", "--yes", "--wait", "1s", "--json")
@@ -265,6 +268,7 @@ def test_member_revoke_wait_timeout_exits_8(console: FakeConsole, certmesh: Cert
 def test_member_reach_command_exits_8_until_every_node_enforces_revocation(
     console: FakeConsole, certmesh: Certmesh
 ) -> None:
+    console.report_enforcement()
     console.answer("GET", REACH, make_revocation_reply("pi"))
     assert certmesh("member", "reach", "nas").status == Exit.WAITING
     console.answer("GET", REACH, make_revocation_reply())

@@ -15,7 +15,6 @@ from broker.wire.hosts.approval import ApprovalListView, ApprovalView
 from broker.wire.hosts.enrollment import InviteListView, InviteView
 from broker.wire.hosts.roster import MemberView, RevocationAnswer
 from broker.wire.people.tokens import TokensView, TokenView
-from broker.wire.revocation.enforcement import EnforcementReport, Reach, RevocationReport
 from tests.support.cli.cli_runner import Certmesh, CommandResult
 from tests.support.cli.fake_console import FakeConsole
 from tests.support.cli.sample_views import (
@@ -40,7 +39,6 @@ GET_REPLIES: Mapping[str, msgspec.Struct] = {
     f"{NAS}/reach": REACH,
     "/v1/tokens": TokensView((TOKEN,)),
     "/v1/ca": authority(),
-    "/v1/revocation-report": RevocationReport(EnforcementReport(Reach(3), Reach(1), Reach())),
     "/v1/standbys": sample_standby_list(sample_primary_entry(), standby("nas")),
     "/v1/invites": InviteListView((InviteView("5ad0" * 16, "nas", (), NOW, "revoked"),)),
 }
@@ -64,6 +62,7 @@ COMMANDS = {
 def test_conflict_exits_0_if_the_change_was_already_made_and_9_otherwise(
     line: str, console: FakeConsole, certmesh: Certmesh
 ) -> None:
+    console.report_enforcement()
     for path, view in GET_REPLIES.items():
         console.answer("GET", path, view)
     for already, status in ((True, Exit.OK), (False, Exit.CONFLICT)):
