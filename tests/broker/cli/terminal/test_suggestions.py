@@ -157,7 +157,7 @@ def test_wrong_guess_leads_to_the_command(certmesh, guess, expected):
         *("cert unrevoke wiki", "cert undo wiki", "cert renew wiki --force", "ca show --force"),
         *("service stop wiki", "service restart wiki", "stop wiki", "cert reload"),
         "device list --reason lost",
-        *("person restore anna", "cert restore", "cert reissue wiki", "cert migrate wiki"),
+        *("device restore tv", "cert restore", "cert reissue wiki", "cert migrate wiki"),
     ],
 )
 def test_guess_without_a_fitting_command_gets_no_misleading_one(certmesh, guess):
