@@ -103,6 +103,9 @@ def iter_advice(site: str, visitors: Visitors | None, asked: Sequence[str]) -> I
         )
     if visitors == () and not missing:
         yield Sentence(t"to admit somebody, {_run(Command(f'certmesh person allow NAME {site}'))}")
+        if NOBODY in asked:
+            restore = Command(f"certmesh person restore-lists {site}")
+            yield Sentence(t"if a recovery has emptied its list, {_run(restore)}")
     if visitors and NOBODY in asked:
         yield Sentence(
             t"the list stays; to shorten it, "

@@ -115,7 +115,13 @@ def warn_of_open_connections(ctx: CLIContext, sites: Iterable[str]) -> None:
 def report_admission(ctx: CLIContext, outcomes: Outcomes, name: str) -> None:
     """A site that could not be tested admits the visitor all the same."""
     lagging = {site: one for site, one in outcomes.items() if one.state != "enforced"}
-    _warn(ctx, lagging, f"may not admit {name}")
+    opened = {site: one for site, one in lagging.items() if one.state == "bypassed"}
+    _warn(
+        ctx,
+        {site: one for site, one in lagging.items() if site not in opened},
+        f"may not admit {name}",
+    )
+    _warn(ctx, opened, "may admit others too")
 
 
 def _describe(site: str, outcome: Outcome) -> str:

@@ -76,14 +76,20 @@ def run(
     variables: Mapping[str, str],
     *,
     keep_children: bool = False,
+    is_query: bool = False,
 ) -> bytes:
-    """Return a command's output, or raise `ReloadError` without its possibly secret arguments."""
+    """Return a command's output, or raise `ReloadError` without its possibly secret arguments.
+
+    systemd logs nothing about a command that `is_query`, unless that fails.
+    """
     name = Path(command[0]).name
     started_ms = monotonic_ms()
     environment = {"PATH": programs.PATH, "HOME": pwd.getpwuid(0).pw_dir, **variables}
     try:
         if has_systemd():
-            done = _run_in_unit(command, timeout_ms, environment, keep_children=keep_children)
+            properties = [f"KillMode={'process' if keep_children else 'control-group'}"]
+            properties += ["LogLevelMax=notice"] if is_query else []
+            done = _run_in_unit(command, timeout_ms, environment, properties)
         else:
             done = _run_as_child(command, timeout_ms, environment)
     except OSError as error:
@@ -110,7 +116,10 @@ def _run_as_child(
 
 
 def _run_in_unit(
-    command: Sequence[str], timeout_ms: int, environment: Mapping[str, str], *, keep_children: bool
+    command: Sequence[str],
+    timeout_ms: int,
+    environment: Mapping[str, str],
+    properties: Sequence[str],
 ) -> _Outcome:
     """Run a command as a oneshot unit, which reports through FIFOs that only root can open.
 
@@ -130,7 +139,7 @@ def _run_in_unit(
             f"--description=Certificate deployment ({name})",
             f"--property=TimeoutStartSec={timeout_ms}ms",
             f"--property=TimeoutStopSec={STOP_MS}ms",
-            f"--property=KillMode={'process' if keep_children else 'control-group'}",
+            *(f"--property={one}" for one in properties),
             # How the engines report a removed container, which is no error for the journal.
             "--property=SuccessExitStatus=1 125",
             f"--property=ExecStopPost=/bin/sh {directory}/finish",

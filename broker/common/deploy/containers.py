@@ -235,7 +235,7 @@ def is_engine_stopped(engine: str) -> bool:
 def inspect(engine: str, name: str) -> Container:
     """Return the container with exactly this name, or raise `ReloadError`."""
     try:
-        found = decode_json(_run(engine, INSPECT_MS, "container", "inspect", name), list[Container])
+        found = decode_json(_query(engine, "container", "inspect", name), list[Container])
     except ReloadError as error:
         if "no such container" not in str(error).lower():
             raise
@@ -264,7 +264,7 @@ def _was_stopped(engine: str, container: Container) -> bool:
     else:
         options += [f"--until={wall_clock_s() + 1}", "--format={{.Action}}"]
     try:
-        events = set(_run(engine, INSPECT_MS, "events", *options).splitlines())
+        events = set(_query(engine, "events", *options).splitlines())
     except ReloadError:
         return False
     return bool(events & {b"kill", b"stop"}) or not events & {b"die", b"died"}
@@ -433,7 +433,7 @@ def _require_running(engine: str, before: Container) -> None:
 
 def list_all(engine: str) -> list[Container]:
     """Return the containers that can be inspected, also the stopped ones."""
-    identifiers = _run(engine, INSPECT_MS, "ps", "--all", "--quiet").decode().split()
+    identifiers = _query(engine, "ps", "--all", "--quiet").decode().split()
     found = []
     for start in range(0, len(identifiers), INSPECT_COUNT_MAX):
         found += _inspect_together(engine, identifiers[start : start + INSPECT_COUNT_MAX])
@@ -442,7 +442,7 @@ def list_all(engine: str) -> list[Container]:
 
 def _inspect_together(engine: str, identifiers: list[str]) -> list[Container]:
     try:
-        output = _run(engine, INSPECT_MS, "container", "inspect", *identifiers)
+        output = _query(engine, "container", "inspect", *identifiers)
         return decode_json(output, list[Container])
     except ReloadError, MalformedMessageError:  # one has just been removed, or is very large
         if len(identifiers) == 1:
@@ -466,7 +466,7 @@ def list_default_gateways(engine: str) -> list[str]:
         return []
     template = "--format={{range .IPAM.Config}}{{.Gateway}} {{.Subnet}} {{end}}"
     with contextlib.suppress(ReloadError):
-        words = _run(engine, INSPECT_MS, "network", "inspect", template, "bridge").decode().split()
+        words = _query(engine, "network", "inspect", template, "bridge").decode().split()
         # If Docker names no gateway, it uses the subnet's first address.
         return [address for word in words if (address := _parse_gateway(word))]
     return []
@@ -480,11 +480,11 @@ def _parse_gateway(text: str) -> str:
 
 def read_archive(engine: str, container: Container, path: str) -> bytes:
     """Return a file as a tar archive. The container may be stopped, and nothing runs in it."""
-    return _run(engine, INSPECT_MS, "cp", f"{container.id}:{path}", "-")
+    return _query(engine, "cp", f"{container.id}:{path}", "-")
 
 
 def run_inside(engine: str, container: Container, command: Sequence[str]) -> bytes:
-    return _run(engine, INSPECT_MS, "exec", container.id, *command)
+    return _query(engine, "exec", container.id, *command)
 
 
 def list_network_users(engine: str, container: Container) -> list[Container]:
@@ -545,8 +545,12 @@ def _read_unit(process: Path) -> str:
     return match[1] if main == process.name or is_script else ""
 
 
-def _run(engine: str, timeout_ms: int, *arguments: str) -> bytes:
+def _query(engine: str, *arguments: str) -> bytes:
+    return _run(engine, INSPECT_MS, *arguments, is_query=True)
+
+
+def _run(engine: str, timeout_ms: int, *arguments: str, is_query: bool = False) -> bytes:
     if problem := programs.find_problem([engine]):
         raise ReloadError(problem)
     # Podman has no daemon, so a container that it restarts is a child of this command.
-    return commands.run([engine, *arguments], timeout_ms, {}, keep_children=True)
+    return commands.run([engine, *arguments], timeout_ms, {}, keep_children=True, is_query=is_query)

@@ -94,7 +94,9 @@ class Caddy(Configuration):
 
     @override
     def list_forwarders(self) -> Iterator[Forwarder]:
-        for server in self._servers:
+        """Include those that Caddy has loaded, but the Caddyfile no longer has."""
+        loaded = [server for server in self._list_loaded_servers() if server not in self._servers]
+        for server in (*self._servers, *loaded):
             listens = server.get("listen", ())
             local = [port for host, port in _list_listens(server) if host and is_loopback(host)]
             unnamed = Forwarder(
@@ -104,6 +106,22 @@ class Caddy(Configuration):
                 ports=tuple(local),
             )
             yield from caddy_routes.list_forwarders(server.get("routes", ()), unnamed)
+
+    def _list_loaded_servers(self) -> list[dict[str, Any]]:
+        """Read the copy that Caddy saves at each load. Its admin API would log every request."""
+        if self._json.get("admin", {}).get("config", {}).get("persist") is False:
+            return []
+        with suppress(OSError, ValueError, AttributeError):
+            variables = self.proxy.read_environment()
+            directory = variables.get("XDG_CONFIG_HOME") or f"{variables.get('HOME')}/.config"
+            file = self.proxy.locate(f"{directory}/caddy/autosave.json")
+            if path_checks.is_file(file) and file.stat().st_mtime >= self.proxy.find_newest_start():
+                with file.open("rb") as saved:
+                    http_app = (
+                        json.loads(saved.read(CONFIG_BYTES_MAX)).get("apps", {}).get("http", {})
+                    )
+                return list(http_app.get("servers", {}).values())
+        return []
 
     @override
     def require_harmless_guard(self, names: Collection[str], port: int) -> None:
@@ -126,7 +144,7 @@ class Caddy(Configuration):
 
     @override
     def has_unloaded_change(self) -> bool:
-        """Only the admin API would tell, and Caddy logs each request to that."""
+        """Never, because `list_forwarders` covers what Caddy has loaded too."""
         return False
 
     @override

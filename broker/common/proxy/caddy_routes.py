@@ -30,7 +30,7 @@ def _follow(
         for handler in route.get("handle", ()):
             uri = handler.get("rewrite", {}).get("uri", "")
             dials = (upstream.get("dial", "") for upstream in handler.get("upstreams", ()))
-            backends = tuple(re.sub(r"^tcp[46]?/", "", dial) for dial in dials)
+            backends = tuple(backend for dial in dials for backend in _expand(dial))
             if "routes" in handler:
                 site = site._replace(guard=_follow(handler["routes"], site, found))
             elif backends and _QUESTION.fullmatch(uri) and "X-Client-Cert" in json.dumps(handler):
@@ -40,6 +40,14 @@ def _follow(
         if not matchers:
             outer = outer._replace(guard=site.guard)
     return outer.guard
+
+
+def _expand(dial: str) -> list[str]:
+    """Return one backend for each port of a range."""
+    address = re.sub(r"^tcp[46]?/", "", dial)
+    if match := re.fullmatch(r"(.*):([0-9]{1,5})-([0-9]{1,5})", address):
+        return [f"{match[1]}:{port}" for port in range(int(match[2]), int(match[3]) + 1)]
+    return [address]
 
 
 def list_hosts(value: object) -> Iterator[str]:

@@ -75,9 +75,12 @@ def drop_accepted(findings: Iterable[SiteFinding], exposed: Container[str]) -> l
         if not (finding.is_acceptable and finding.service):
             kept.append(finding)
         elif finding.service not in exposed:
-            advice = f"{finding.advice}; or if that way has to stay, or a firewall closes it"
-            command = f"certmesh cert edit {finding.service} --backend-exposed"
-            kept.append(replace(finding, advice=advice, command=command))
+            # Not as the command, which a dashboard would offer as the cure.
+            advice = (
+                f"{finding.advice}; if that way has to stay, or a firewall closes it, give "
+                f"--backend-exposed to cert edit {finding.service}"
+            )
+            kept.append(replace(finding, advice=advice))
     return kept
 
 
@@ -141,8 +144,7 @@ def _check_addresses(survey: Survey, records: Sequence[SiteRecord]) -> Iterator[
 def _check_written(survey: Survey, records: Sequence[SiteRecord]) -> Iterator[SiteFinding]:
     """Go by the record, because the file may no longer say that the site has a list."""
     for record in records:
-        current = survey.find_configuration(record)
-        proxy = current.proxy if current else None
+        proxy = survey.proxies.get((record.proxy, record.container))
         if record.check and (proxy or not record.container):  # a port is open without the proxy too
             yield from ways_around.iter_to_application(survey, record.label, proxy, record.backend)
         if proxy and (found := survey.find_relay(proxy, record)):

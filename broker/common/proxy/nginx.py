@@ -8,9 +8,7 @@ from pathlib import Path
 from typing import override
 
 from broker.common import path_checks
-from broker.common.clock import wall_clock_s
 from broker.common.errors import ConflictError
-from broker.common.host import container_program
 from broker.common.proxy import nginx_guard, nginx_syntax, site_records
 from broker.common.proxy.configuration import Configuration, Forwarder, Route
 from broker.common.proxy.nginx_template import NginxTemplate, read_endpoints
@@ -97,9 +95,7 @@ class Nginx(Configuration):
     @override
     def has_unloaded_change(self) -> bool:
         """A reload starts new workers. A deleted file leaves its time on the directory."""
-        loaded_at = (
-            wall_clock_s() - container_program.find_newest_age_s(self.proxy.program.pid) + SLACK_S
-        )
+        loaded_at = self.proxy.find_newest_start() + SLACK_S
         files = [Path(file) for file in self.files]
         directories = {Path(pattern).parent for pattern in self._layout.includes if "*" in pattern}
         return any(self._find_change_time(path) > loaded_at for path in (*files, *directories))

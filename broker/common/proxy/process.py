@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from broker.common import path_checks
+from broker.common.clock import wall_clock_s
 from broker.common.deploy import container_lookup, containers, programs, units
 from broker.common.deploy.containers import Container
 from broker.common.errors import ConflictError, NotFoundError
@@ -100,6 +101,14 @@ class Proxy:
                 return server_config.read_one(file).text
         return ""
 
+    def read_environment(self) -> dict[str, str]:
+        text = os.fsdecode(Path(f"/proc/{self.program.pid}/environ").read_bytes())
+        return dict(re.findall(r"([^=\0]+)=([^\0]*)", text))
+
+    def find_newest_start(self) -> float:
+        """Return when the proxy's newest process started, up to a second too early."""
+        return wall_clock_s() - container_program.find_newest_age_s(self.program.pid)
+
     def look_up_in_hosts(self, name: str) -> list[str]:
         """Return the addresses that the proxy's /etc/hosts has for a name."""
         entries = (line.lower().split() for line in self.read("/etc/hosts").splitlines())
@@ -124,8 +133,7 @@ class Proxy:
             account = pwd.getpwuid(program.uid).pw_name
             options["extra_groups"] = os.getgrouplist(account, program.gid)
         if self.kind == "caddy":  # a Caddyfile may use the unit's variables
-            environment = Path(f"/proc/{program.pid}/environ").read_bytes()
-            options["env"] = dict(re.findall(rb"([^=\0]+)=([^\0]*)", environment))
+            options["env"] = self.read_environment()
         directory = Path(f"/proc/{program.pid}/cwd").readlink()
         return _run([programs.find(self.kind) or self.kind, *arguments], cwd=directory, **options)
 

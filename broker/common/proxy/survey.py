@@ -27,7 +27,7 @@ class Link(NamedTuple):
 
 
 class Survey:
-    """A proxy that is stopped, or whose configuration does not load, is left out.
+    """`proxies` are those that run. One whose configuration does not load has no other entry.
 
     Args:
         known: A configuration that the caller has just read.
@@ -37,18 +37,18 @@ class Survey:
         self.records = site_records.list_all()
         self._containers = list(container_lookup.list_all(containers.ENGINES))
         self._locator = applications.Locator([container for _, container in self._containers])
-        self._has_unreadable = False
         self._relays: dict[str, relay.Relay | None] = {}
         self.configurations = {_identify(known.proxy): known} if known else {}
+        self.proxies = {key: current.proxy for key, current in self.configurations.items()}
         for proxy in self._iter_proxies():
-            try:
+            self.proxies[_identify(proxy)] = proxy
+            with suppress(MeshError, OSError, ValueError):
                 self.configurations[_identify(proxy)] = kinds.load(proxy)
-            except MeshError, OSError, ValueError:
-                self._has_unreadable = True
 
     def has_unloaded_change(self) -> bool:
         found = self.configurations.values()
-        return self._has_unreadable or any(current.has_unloaded_change() for current in found)
+        has_unreadable = len(found) < len(self.proxies)
+        return has_unreadable or any(current.has_unloaded_change() for current in found)
 
     def _iter_proxies(self) -> Iterator[Proxy]:
         """Take a container for a proxy if it has a site of certmesh's, or publishes HTTPS."""

@@ -43,6 +43,8 @@ def make_proxy(kind, output, files=None, taken=()):
         read=lambda path: (files or {}).get(str(path), ""),
         translate=str,
         locate=Path,
+        read_environment=dict,
+        find_newest_start=lambda: 0,
         is_port_taken=lambda port: port in taken,
     )
     proxy.look_up_in_hosts = lambda name: process.Proxy.look_up_in_hosts(proxy, name)

@@ -98,7 +98,8 @@ def test_application_on_all_addresses_is_refused_or_reported(host, proxy):
     assert find_state(host, label)[0] == "bypassed"
 
     (finding,) = list_site_findings(host)
-    host.run(finding["hint"].rpartition("run sudo ")[2])
+    assert "--backend-exposed" in finding["hint"]
+    host.run(f"certmesh cert edit {label} --backend-exposed")
     assert not list_site_findings(host)
     eventually(lambda: find_state(host, label) == ("enforced", "exposed"), WAIT_S)
     assert "check.avoidable" not in list_problems(host)

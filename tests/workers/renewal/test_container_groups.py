@@ -27,7 +27,7 @@ class FakeEngine:
             host_config=HostConfig(mode),
         )
 
-    def run(self, _engine, _timeout_ms, verb, *words):
+    def run(self, _engine, _timeout_ms, verb, *words, **_):
         self.calls.append((verb, words[0]))
         if verb == "ps":
             return " ".join([*self.existing, *self.removed]).encode()

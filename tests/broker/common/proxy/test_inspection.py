@@ -226,6 +226,7 @@ def test_older_caddy_guard_is_unsafe_until_it_has_the_printed_lines(host, tmp_pa
     [
         ("", False),
         ("a.lan {\nreverse_proxy :3000\n}", True),
+        ("a.lan {\nreverse_proxy localhost:2999-3001\n}", True),
         ("a.lan {\nreverse_proxy localhost:30001\n}", False),
         ("http://a.lan:81 {\nbind 127.0.0.1\nreverse_proxy :3000\n}", False),
     ],
@@ -233,6 +234,18 @@ def test_older_caddy_guard_is_unsafe_until_it_has_the_printed_lines(host, tmp_pa
 def test_other_caddy_site_for_the_application_is_found(host, tmp_path, other, is_found):
     host.record(proxy="caddy")
     assert find(host, adapt(tmp_path, render("caddy") + other)) == [(AVOIDABLE, "wiki")] * is_found
+
+
+@pytest.mark.parametrize(("age_s", "is_found"), [(10, True), (-10, False)])
+def test_site_that_caddy_still_has_loaded_is_found(host, tmp_path, age_s, is_found):
+    saved = tmp_path / "caddy/autosave.json"
+    saved.parent.mkdir()
+    saved.write_text(adapt(tmp_path, "a.lan {\nreverse_proxy :3000\n}").proxy.run())
+    host.record(proxy="caddy")
+    current = adapt(tmp_path, render("caddy"))
+    current.proxy.read_environment = lambda: {"XDG_CONFIG_HOME": str(tmp_path)}
+    current.proxy.find_newest_start = lambda: saved.stat().st_mtime - age_s
+    assert find(host, current) == [(AVOIDABLE, "wiki")] * is_found
 
 
 def test_caddy_guard_covers_only_its_own_branch(host, tmp_path):
@@ -359,11 +372,9 @@ def test_open_port_is_found_without_the_proxy(host):
 
 
 @pytest.mark.parametrize(("age_s", "is_unloaded"), [(0, False), (3600, True)])
-def test_nginx_file_that_is_newer_than_the_workers_is_not_loaded(
-    monkeypatch, tmp_path, age_s, is_unloaded
-):
+def test_nginx_file_that_is_newer_than_the_workers_is_not_loaded(tmp_path, age_s, is_unloaded):
     assert 0 < container_program.find_newest_age_s(os.getpid()) < 86_400
-    monkeypatch.setattr(container_program, "find_newest_age_s", lambda _: age_s)
     current = load_nginx("")
     current.proxy.locate = lambda _: tmp_path
+    current.proxy.find_newest_start = lambda: tmp_path.stat().st_mtime - age_s
     assert current.has_unloaded_change() == is_unloaded

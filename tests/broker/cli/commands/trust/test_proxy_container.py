@@ -40,7 +40,7 @@ def make(mode="app", gateway=PROJECT, status="running", name="caddy"):
 
 @pytest.fixture
 def existing(monkeypatch, tmp_path):
-    def run(_engine, _timeout_ms, verb, *words):
+    def run(_engine, _timeout_ms, verb, *words, **_):
         if verb == "network":
             return b" 172.17.0.0/16 "
         if verb == "ps":

@@ -108,7 +108,8 @@ def apply(
         missing = (name for name in names if leaf is None or name not in leaf.names)
         change = change._replace(names=tuple(dict.fromkeys((*change.names, *missing))))
     change = change._replace(owns_place=bool(plan.old.text) and plan.old.place == config.place)
-    is_new = service.read_config() is None
+    previous = service.read_config()
+    is_new = previous is None
     command = ctx.format_command(plan.new.command).text
     if len(command) > TEXT_LENGTH_MAX // 2:
         command = ctx.format_command(f"cert add {config.label} ALL_ITS_OPTIONS").text
@@ -123,7 +124,7 @@ def apply(
                     _take_back(ctx, service)
                 raise
         listing.end_list(ctx, plan, admission, service.host)
-        site = site._replace(is_first=is_new or not plan.old.text)
+        site = site._replace(is_first=not (previous and previous.backend and plan.old.text))
         site = listing.add_list(ctx, plan, site, service.host, change.allowed)
         return deployment.apply(ctx, service, config, change._replace(site=site))
 
