@@ -46,7 +46,7 @@ class Host:
             raise containers.NoContainerError(name)
         return self.existing[name]
 
-    def run(self, *_):
+    def run(self, *_, **_options):
         self.serial = ""
         return b""
 

@@ -29,7 +29,7 @@ class FakeEngine:
         self.events = b""
         self.options = {"place": f"{home}/tls", "created": f"{home}/tls", "container": "db"}
 
-    def run(self, _engine, _timeout_ms, verb, *_):
+    def run(self, _engine, _timeout_ms, verb, *_, **_options):
         if verb == "events":
             return self.events
         if verb == "ps":
