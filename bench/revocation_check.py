@@ -77,9 +77,9 @@ def _measure_checks_per_s(node: BenchNode) -> list[float]:
 
 def _measure_added_ms(node: BenchNode, site: str, directory: Path) -> list[float]:
     """Alternate between two sites that differ only in the check, and that Caddy answers itself."""
-    checked = re.sub(r"(?s)reverse_proxy .*?\n\t\t\t}", "respond ok", site)
+    checked = re.sub(r"(?s)reverse_proxy .*?\n\t}", "respond ok", site)
     checked = checked.replace(proxies.SITE_DIRECTORY, str(directory))
-    plain = re.sub(r"(?s)\t\tforward_auth .*? 502\n", "", checked)
+    plain = re.sub(r"(?s)\tforward_auth .*? 502\n\t}\n", "", checked)
     plain = plain.replace(str(CHECKED_PORT), str(PLAIN_PORT))
     live = node.paths.certificates / node.name / "live"
     identity = node.paths.home / "client.pem"

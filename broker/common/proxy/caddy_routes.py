@@ -2,7 +2,7 @@
 
 import json
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from broker.common.proxy.caddy_template import VERDICT
@@ -15,7 +15,11 @@ def list_forwarders(routes: Iterable[dict[str, Any]], outer: Forwarder) -> list[
     """Return one forwarder for each `reverse_proxy`. `outer` has the name and the guard so far."""
     found: list[Forwarder] = []
     _follow(routes, outer, found)
-    return found
+    values = _read_values(routes)
+    return [
+        one._replace(backends=tuple(new for old in one.backends for new in _expand(old, values)))
+        for one in found
+    ]
 
 
 def _follow(
@@ -30,7 +34,7 @@ def _follow(
         for handler in route.get("handle", ()):
             uri = handler.get("rewrite", {}).get("uri", "")
             dials = (upstream.get("dial", "") for upstream in handler.get("upstreams", ()))
-            backends = tuple(backend for dial in dials for backend in _expand(dial))
+            backends = tuple(dials)
             if "routes" in handler:
                 site = site._replace(guard=_follow(handler["routes"], site, found))
             elif backends and _QUESTION.fullmatch(uri) and "X-Client-Cert" in json.dumps(handler):
@@ -42,12 +46,36 @@ def _follow(
     return outer.guard
 
 
-def _expand(dial: str) -> list[str]:
-    """Return one backend for each port of a range."""
-    address = re.sub(r"^tcp[46]?/", "", dial)
-    if match := re.fullmatch(r"(.*):([0-9]{1,5})-([0-9]{1,5})", address):
-        return [f"{match[1]}:{port}" for port in range(int(match[2]), int(match[3]) + 1)]
-    return [address]
+def _read_values(routes: Iterable[dict[str, Any]]) -> dict[str, list[str]]:
+    """Return what each placeholder of a `map` or `vars` can stand for."""
+    values: dict[str, list[str]] = {}
+    handlers = [handler for route in routes for handler in route.get("handle", ())]
+    for handler in handlers:
+        handlers += [one for route in handler.get("routes", ()) for one in route.get("handle", ())]
+        for name, value in _iter_assignments(handler):
+            values.setdefault(name, []).append(str(value))
+    return values
+
+
+def _iter_assignments(handler: dict[str, Any]) -> Iterator[tuple[str, object]]:
+    if handler.get("handler") == "vars":
+        yield from ((f"{{http.vars.{name}}}", value) for name, value in handler.items())
+    outputs = [mapping.get("outputs", ()) for mapping in handler.get("mappings") or ()]
+    for row in (*outputs, handler.get("defaults") or ()):
+        yield from zip(handler.get("destinations", ()), row, strict=False)
+
+
+def _expand(dial: str, values: Mapping[str, list[str]]) -> list[str]:
+    """Return one backend for each value of the first placeholder, and each port of a range."""
+    name = next((name for name in values if name in dial), "")
+    backends = []
+    for text in [dial.replace(name, value) for value in values[name]] if name else [dial]:
+        address = re.sub(r"^tcp[46]?/", "", text)
+        if match := re.fullmatch(r"(.*):([0-9]{1,5})-([0-9]{1,5})", address):
+            backends += [f"{match[1]}:{port}" for port in range(int(match[2]), int(match[3]) + 1)]
+        else:
+            backends.append(address)
+    return backends
 
 
 def list_hosts(value: object) -> Iterator[str]:

@@ -1,6 +1,7 @@
 """The text of a Caddy site."""
 
 import re
+from textwrap import indent
 from typing import override
 
 from broker.common.proxy import templates
@@ -12,58 +13,62 @@ VERDICT = f"{{http.reverse_proxy.header.{VERDICT_HEADER}}}"
 # Over HTTP/3, Chrome sends no optional certificate, and Caddy 2.6 fails its own strict SNI.
 # `clear` also makes a browser forget an earlier offer, and unlike a deletion, applies to errors.
 _NO_HTTP3 = "header Alt-Svc clear"
-# Only `route` keeps its order, so that no line of the user's comes before the refusal.
 _SITE = """\
 $addresses {
 $bind
 $tls
-	route {
-		$no_http3
-$status
-$access
-$identity
-$guard
-		handle {
-$include
-			reverse_proxy $backend {
-				header_up X-Real-IP {remote_host}
-				header_up -Forwarded
-				header_up $user
-			}
-		}
-	}
+$body
 }
 """
-_STATUS = """\
-		header $status_path $status_header $revision
-		header $status_path $client_header "{remote_host} {remote_port}"
-		respond $status_path 204"""
+# Only `route` keeps its order, so that no line of the user's comes before a refusal.
+_WRITTEN = """\
+route {
+	header $status_path $status_header $revision
+	header $status_path $client_header "{remote_host} {remote_port}"
+	$no_http3
+	respond $status_path 204
+$access
+	request_header -Remote-User
+$protection
+	handle {
+		import $extras
+$upstream
+	}
+}"""
 _ACCESS = """\
-		@certmesh_refused not remote_ip $networks
-		respond @certmesh_refused "$refusal" 403"""
+	@certmesh_refused not remote_ip $networks
+	respond @certmesh_refused "$refusal" 403"""
+_UPSTREAM = """\
+reverse_proxy $backend {
+	header_up X-Real-IP {remote_host}
+	header_up -Forwarded
+	header_up $user
+}"""
 _CLIENT_AUTH = """ {
 		client_auth {
 			mode request
 		}
 	}"""
+# In a site of the user's, Caddy sorts the directives. These come before any `handle` that follows
+# them, whereas a `route` or a `respond` would come after it.
 _GUARD = """\
-		forward_auth $check {
-			uri $check_path
-			header_up X-Client-Cert {http.request.tls.client.certificate_der_base64}
-			header_up $client_header "{remote_host} {remote_port}"
-			header_up $upgrade_header {http.request.header.Upgrade}
-			header_up -Cookie
-			copy_headers Remote-User
+forward_auth $check {
+	uri $check_path
+	header_up X-Client-Cert {http.request.tls.client.certificate_der_base64}
+	header_up $client_header "{remote_host} {remote_port}"
+	header_up $upgrade_header {http.request.header.Upgrade}
+	header_up -Cookie
+	header_up -Remote_User
+	copy_headers Remote-User
 $transport
-		}
-		@certmesh_unchecked not vars $verdict $admitted
-		respond @certmesh_unchecked "The certificate check did not answer." 502"""
+}
+@certmesh_unchecked not vars $verdict $admitted
+handle @certmesh_unchecked {
+	respond "The certificate check did not answer." 502
+}"""
 # Before 2.11.5, a spare connection for the check can be dialed to the application, and then be used
 # for later questions. See https://github.com/caddyserver/caddy/pull/7859.
-_NO_KEEPALIVE = """\
-			transport http {
-				keepalive off
-			}"""
+_NO_KEEPALIVE = "\ttransport http {\n\t\tkeepalive off\n\t}"
 # A client could have the copied header dropped, by naming it in `Connection`.
 _USER = "Remote-User {http.reverse_proxy.header.Remote-User}"
 _REDIRECT = """\
@@ -89,14 +94,8 @@ class CaddyTemplate(Template):
             site,
             addresses=", ".join(f"https://{name}{port}" for name in site.names),
             bind=_render_bind(site.https),
-            no_http3=_NO_HTTP3,
             tls=f"\ttls{files}{_CLIENT_AUTH if site.check else ''}",
-            status=self.fill_in(_STATUS, site) if site.is_written else "",
-            access=self._render_access(site) if site.networks else "",
-            identity=_render_identity(),
-            guard=self._render_guard(site) if site.check else "",
-            include=f"\t\t\timport {site.extras}" if site.is_written else "",
-            user=_USER if site.check else "-Remote-User",
+            body=indent(self._render_body(site), "\t"),
         )
         if site.http is not None:
             addresses = ", ".join(f"http://{name}" for name in site.names)
@@ -105,16 +104,30 @@ class CaddyTemplate(Template):
 
     @override
     def render_repair(self, site: Site) -> str:
-        lines = f"\t\t{_NO_HTTP3}\n{_render_identity()}\n{self._render_guard(site)}"
-        return f"# In place of the forward_auth block:\n\troute {{\n{lines}\n\t}}\n"
+        lines = indent(f"{_NO_HTTP3}\n{self._render_protection(site)}", "\t")
+        return f"# In place of the forward_auth block, and above any handle block:\n{lines}\n"
 
-    def _render_access(self, site: Site) -> str:
+    def _render_body(self, site: Site) -> str:
+        protection = self._render_protection(site)
+        upstream = self.fill_in(_UPSTREAM, site, user=_USER if site.check else "-Remote-User")
+        if not site.is_written:
+            return f"{_NO_HTTP3}\n{protection}\n{upstream}"
         refusal = site.describe_refusal("{remote_host}")
-        return self.fill_in(_ACCESS, site, networks=" ".join(site.networks), refusal=refusal)
+        access = self.fill_in(_ACCESS, site, networks=" ".join(site.networks), refusal=refusal)
+        return self.fill_in(
+            _WRITTEN,
+            site,
+            extras=site.extras,
+            no_http3=_NO_HTTP3,
+            access=access if site.networks else "",
+            protection=indent(protection, "\t"),
+            upstream=indent(upstream, "\t\t"),
+        )
 
-    def _render_guard(self, site: Site) -> str:
+    def _render_protection(self, site: Site) -> str:
         transport = "" if site.keeps_connections else _NO_KEEPALIVE
-        return self.fill_in(_GUARD, site, transport=transport, verdict=VERDICT)
+        guard = self.fill_in(_GUARD, site, transport=transport, verdict=VERDICT)
+        return f"{_render_identity()}\n{guard if site.check else ''}"
 
 
 def _render_bind(addresses: tuple[str, ...]) -> str:
@@ -125,5 +138,5 @@ def _render_identity() -> str:
     """Add patterns for the spellings with an underscore, which CGI and WSGI take for the same."""
     names = ("Remote-User", *templates.IDENTITY_HEADERS)
     starts = {name[: dash.start()] for name in names for dash in re.finditer("-", name)}
-    removed = (*names, *(f"{start}_*" for start in sorted(starts)))
-    return "\n".join(f"\t\trequest_header -{name}" for name in removed)
+    removed = (*templates.IDENTITY_HEADERS, *(f"{start}_*" for start in sorted(starts)))
+    return "\n".join(f"request_header -{name}" for name in removed)

@@ -131,6 +131,19 @@ def test_error_page_of_the_user_opens_no_site_while_the_check_is_down(lab, tmp_p
         assert visit("")[2] == "down"
 
 
+@pytest.mark.parametrize("is_check_real", [True, False])
+def test_handle_block_in_a_printed_caddy_site_is_guarded_too(lab, tmp_path, is_check_real):
+    def add_handle(text):
+        own = f"handle /page {{\nreverse_proxy {lab.application.address}\n}}\n"
+        return text.replace("\treverse_proxy", f"{own}\treverse_proxy")
+
+    check = lab.site.check if is_check_real else lab.application.address
+    with serving(lab, "caddy", "printed", tmp_path, add_handle, check=check) as visit:
+        assert visit("")[0] == (403 if is_check_real else 502)
+        if is_check_real:
+            assert echo(visit, {"Remote-User": "ben"})["remote-user"] == "anna"
+
+
 def test_printed_site_keeps_the_network_rules_of_the_user(lab, tmp_path):
     with serving(lab, "nginx", "printed", tmp_path, lambda text: f"deny all;\n{text}") as visit:
         assert visit("anna")[0] == 403

@@ -227,6 +227,8 @@ def test_older_caddy_guard_is_unsafe_until_it_has_the_printed_lines(host, tmp_pa
         ("", False),
         ("a.lan {\nreverse_proxy :3000\n}", True),
         ("a.lan {\nreverse_proxy localhost:2999-3001\n}", True),
+        ("a.lan {\nmap {host} {up} {\ndefault localhost:3000\n}\nreverse_proxy {up}\n}", True),
+        ("a.lan {\nvars port 3000\nreverse_proxy localhost:{vars.port}\n}", True),
         ("a.lan {\nreverse_proxy localhost:30001\n}", False),
         ("http://a.lan:81 {\nbind 127.0.0.1\nreverse_proxy :3000\n}", False),
     ],
