@@ -12,6 +12,10 @@ from tests.support.suggested_commands import ROOT
 
 STORED = (
     "broker/common/deploy/",
+    "broker/common/proxy/inspection.py",
+    "broker/common/proxy/relay.py",
+    "broker/common/proxy/ways_around.py",
+    "broker/server/authority/sites/lost_lists.py",
     "broker/server/cluster/failover/recovery_reviews.py",
     "broker/server/cluster/failover/restored_services.py",
     "broker/server/monitoring/notifications/logic/",

@@ -28,7 +28,7 @@ def warn_of_untested(ctx: CLIContext, reach: CheckReach) -> None:
 def warn_of_open_connections(ctx: CLIContext, host: str, sites: str) -> None:
     ctx.screen.report(
         ProblemCode.ACCESS_REMAINS,
-        f"certmesh cannot end connections that are already open at {sites}, such as a WebSocket; "
+        f"connections that are already open at {sites}, such as a WebSocket, stay open; "
         "to end them, restart the proxy",
         host,
     )

@@ -32,7 +32,7 @@ CERTIFICATES: Table = {
 """An issued certificate, wherever it may be deployed."""
 
 SITES: Table = {
-    "enforced": Label("enforced", "good", "No way in that certmesh can see admits anybody else."),
+    "enforced": Label("enforced", "good", "No known way in admits anybody else."),
     "lacking": Label("pending", "warn", "Its host has yet to confirm the newest change."),
     "away": Label("not confirmed", "warn", "Its host is offline, or may return to an older list."),
     "unchecked": Label(

@@ -18,7 +18,7 @@ from broker.wire.hosts.replacement import EVERYONE
 
 _CHOICES = {
     "NAME": "this person's devices, host:NAME or device:NAME",
-    NOBODY: "nobody yet; add people later with `certmesh person allow`",
+    NOBODY: f"nobody yet; add people later with `{Command('certmesh person allow').text}`",
     EVERYONE: "everyone on the site's networks, without a client certificate",
 }
 

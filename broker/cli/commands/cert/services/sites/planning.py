@@ -58,10 +58,11 @@ def inspect(config: ServiceDescription) -> Configuration:
     """Return the configuration of the proxy that a service reloads."""
     if not config.container and (config.server not in process.KINDS or "@" in config.unit):
         audience = add_command.NOBODY if config.has_list else EVERYONE
-        add = f"certmesh cert add {config.label} --backend {config.backend} --allow {audience}"
+        add = Command(
+            f"certmesh cert add {config.label} --backend {config.backend} --allow {audience}"
+        )
         raise UsageError(
-            t"a site needs {config.label} to reload nginx or Caddy; to set that up, use "
-            t"{Command(add)}"
+            t"a site needs {config.label} to reload nginx or Caddy; to set that up, use {add}"
         )
     if (proxy := process.find(config.server, config.container, config.engine)) is None:
         raise process.build_stopped_error(config.server, config.container)
