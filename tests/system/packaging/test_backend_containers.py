@@ -202,19 +202,19 @@ def test_port_that_is_published_later_is_named_by_status(host):
 
 @pytest.mark.parametrize("proxy", PROXIES)
 def test_leavers_websocket_is_closed(host, proxy):
-    label = APPLICATIONS[proxy][0]
+    application, label = APPLICATIONS[proxy][0], f"chat-{proxy}"
     stayer, leaver = people = f"anna-{proxy}", f"ben-{proxy}"
     for person in people:
         host.make_phone(person)
-    add = f"certmesh cert add {label} --container proxy --backend {label}:4000 --yes"
+    add = f"certmesh cert add {label} --container proxy --backend {application}:4000 --yes"
     add += f" --allow {stayer} --allow {leaver}"
     start_project(host, proxy)
     try:
         *mount, include = host.run(add, Exit.ATTENTION).stdout.splitlines()
         start_project(host, proxy, include, yaml.safe_load("\n".join(mount))["volumes"])
         host.site.write("/srv/echo", ECHO)
-        compose(host, proxy, f"cp /srv/echo {label}:/tmp/echo")
-        compose(host, proxy, f"exec -d {label} nc -ll -p 4000 -e sh /tmp/echo")
+        compose(host, proxy, f"cp /srv/echo {application}:/tmp/echo")
+        compose(host, proxy, f"exec -d {application} nc -ll -p 4000 -e sh /tmp/echo")
         host.run(add)
 
         def remove():

@@ -4,6 +4,7 @@ Every host runs sshd, and birch and cedar also run both proxies. Cedar's node is
 others. The tests share one mesh and run in order, and each case has a holder of its own.
 """
 
+import json
 import shlex
 import sys
 from collections.abc import Iterator
@@ -12,6 +13,7 @@ from typing import NamedTuple
 
 import pytest
 
+from broker.common.runtime.exit_codes import Exit
 from broker.server.holders.revocation_publishing.lagging_hosts import GRACE_S
 from broker.wire.certificates.inventory import CertificatesView, HolderKind
 from broker.wire.node import StatusView
@@ -223,9 +225,8 @@ def test_site_that_does_not_ask_the_check_is_not_counted(net: SSHLab) -> None:
         eventually(is_reported, 2 * GRACE_S)
     with serve(site):
         eventually(is_reported, 2 * GRACE_S)
-        revoke = ("guest", "revoke", "phone", "--yes")
-        eventually(
-            lambda: atlas.certmesh(*revoke)["enforcement"]["proxies"]["ignoring"] == ["birch"]
-        )
+        done = atlas.run("guest", "revoke", "phone", "--yes")
+        assert done.returncode == Exit.WAITING
+        assert json.loads(done.stdout)["enforcement"]["proxies"]["ignoring"] == ["birch"]
     with serve(good):
         eventually(lambda: not is_reported())
