@@ -94,9 +94,7 @@ def apply(
         survey = Survey(current)
         review.require_closed(ctx, plan, survey, change, exposed)
         exposure = messages.describe_exposure(plan, survey)
-    remark += guard.preview(ctx, plan, change.allowed)
-    if not plan.old.text and (lines := plan.new.describe_user_lines()):
-        remark += f" The site also gets your earlier lines in {lines}."
+    remark += guard.preview(ctx, plan, change.allowed) + _describe_inherited_lines(plan)
     if dry_run:
         return messages.print_dry_run(ctx, plan, exposure + remark)
     if plan.is_needed:
@@ -127,6 +125,11 @@ def apply(
         site = site._replace(is_first=not (previous and previous.backend and plan.old.text))
         site = listing.add_list(ctx, plan, site, service.host, change.allowed)
         return deployment.apply(ctx, service, config, change._replace(site=site))
+
+
+def _describe_inherited_lines(plan: planning.Plan) -> str:
+    lines = "" if plan.old.text else plan.new.describe_user_lines()
+    return f" The site also gets your earlier lines in {lines}." if lines else ""
 
 
 def _list_exposed(service: ServiceFiles, config: ServiceDescription) -> set[str]:
