@@ -217,6 +217,10 @@ def test_site_that_does_not_ask_the_check_is_not_counted(net: SSHLab) -> None:
         problems = atlas.ask("/v1/status", StatusView).problems
         return any(":8444 " in one.text for one in problems)
 
+    def revoke_again():
+        done = atlas.run("guest", "revoke", "phone", "--yes")
+        return done.returncode, json.loads(done.stdout)["enforcement"]["proxies"].get("ignoring")
+
     def serve(text):
         command = proxies.prepare_proxy("nginx", text, 8444, directory)
         return birch.background(*command, "-g", "user root; master_process off;")
@@ -225,8 +229,7 @@ def test_site_that_does_not_ask_the_check_is_not_counted(net: SSHLab) -> None:
         eventually(is_reported, 2 * GRACE_S)
     with serve(site):
         eventually(is_reported, 2 * GRACE_S)
-        done = atlas.run("guest", "revoke", "phone", "--yes")
-        assert done.returncode == Exit.WAITING
-        assert json.loads(done.stdout)["enforcement"]["proxies"]["ignoring"] == ["birch"]
+        # The phone is revoked already, so the report is that of birch's next regular test.
+        eventually(lambda: revoke_again() == (Exit.WAITING, ["birch"]))
     with serve(good):
         eventually(lambda: not is_reported())
