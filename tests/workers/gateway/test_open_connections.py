@@ -6,6 +6,7 @@ import select
 import socket
 import subprocess
 from contextlib import ExitStack, asynccontextmanager, closing
+from pathlib import Path
 from types import SimpleNamespace
 
 import aiohttp
@@ -140,7 +141,17 @@ def reset(client):
 
 
 @pytest.fixture
-def host(home, monkeypatch):
+def own_name():
+    """Keep other test processes, which have the same name, from counting as the proxy's workers."""
+    comm = Path("/proc/self/comm")
+    before = comm.read_text().rstrip("\n")
+    comm.write_text(f"proxy{os.getpid()}")
+    yield
+    comm.write_text(before)
+
+
+@pytest.fixture
+def host(home, monkeypatch, own_name):
     with install_fake_clock() as clock, ExitStack() as stack:
         listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
         (home / "sites").mkdir()
@@ -299,9 +310,11 @@ def test_root_closes_nothing_for_a_site_that_it_has_not_recorded_as_guarded(host
 
 def test_root_closes_only_the_proxys_sockets_on_the_sites_port(host):
     client = host.connect()
-    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as proxy:
+    another = ["sh", "-c", "printf proxy$$ >/proc/self/comm; echo; read -r line"]
+    with subprocess.Popen(another, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as proxy:
+        proxy.stdout.readline()
         host.proxy_pid = proxy.pid
-        close_as_root(host, "chat", name(client))
+        assert not close_as_root(host, "chat", name(client)).failures
     assert is_open(client)
 
     host.proxy_pid = os.getpid()
