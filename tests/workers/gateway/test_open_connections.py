@@ -140,7 +140,7 @@ def reset(client):
     return port
 
 
-@pytest.fixture
+@pytest.fixture(autouse=True)
 def own_name():
     """Keep other test processes, which have the same name, from counting as the proxy's workers."""
     comm = Path("/proc/self/comm")
@@ -151,7 +151,7 @@ def own_name():
 
 
 @pytest.fixture
-def host(home, monkeypatch, own_name):
+def host(home, monkeypatch):
     with install_fake_clock() as clock, ExitStack() as stack:
         listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
         (home / "sites").mkdir()
