@@ -1,7 +1,7 @@
 """The options that decide what a CA may sign, shared by `init` and `ca reissue`."""
 
-import ipaddress
 import shlex
+from collections.abc import Mapping
 from pathlib import Path
 
 import click
@@ -11,9 +11,15 @@ from broker.cli.context import CLIContext
 from broker.cli.terminal.prompt import ask_text
 from broker.common.errors import MeshExistsError
 from broker.common.sentences import Command
+from broker.wire.authority.root_kind import RootKind
 from broker.wire.hostname import is_dns_name, normalize_dns_name
 
 NO_DOMAIN = "none"
+ROOT_KIND_FLAGS: dict[RootKind, str] = {
+    "private": "--limit-root",
+    "policy": "--constrain-root",
+    "unlimited": "--unlimited-root",
+}
 
 domain_option = click.option(
     "--domain",
@@ -38,8 +44,21 @@ class CAOptions(msgspec.Struct, frozen=True):
     networks: tuple[str, ...]
     crl_url: str
     critical_constraints: bool
-    constrain_root: bool
+    root_kind: RootKind | None
     host_domain: str = ""
+
+
+def choose_root_kind(options: Mapping[str, object]) -> RootKind | None:
+    """Return the kind whose flag is among a command's options, if any."""
+    kinds = [
+        kind
+        for kind, flag in ROOT_KIND_FLAGS.items()
+        if options.get(flag.removeprefix("--").replace("-", "_"))
+    ]
+    if len(kinds) > 1:
+        flags = " and ".join(ROOT_KIND_FLAGS[kind] for kind in kinds)
+        raise click.UsageError(f"{flags} cannot be used together")
+    return kinds[0] if kinds else None
 
 
 def prompt_for_domains(ctx: CLIContext, defaults: tuple[str, ...]) -> tuple[str, ...]:
@@ -47,6 +66,9 @@ def prompt_for_domains(ctx: CLIContext, defaults: tuple[str, ...]) -> tuple[str,
     if not ctx.is_interactive or ctx.yes:
         return ()
     ctx.screen.print_note(f"The CA may sign names under {', '.join(defaults)}.")
+    ctx.screen.print_note(
+        "If you will use a domain that you own, enter it now: adding it later takes a new root."
+    )
     return _ask_for_domains(ctx, "Other domains, such as lan or home.example.com", NO_DOMAIN)
 
 
@@ -81,7 +103,7 @@ def require_existing_ca_matches(directory: Path, options: CAOptions) -> None:
         return
     from cryptography import x509  # noqa: PLC0415 (takes 0.1 s and few commands need it)
 
-    from broker.common.certfiles import ca_certificate  # noqa: PLC0415 (as above)
+    from broker.common.certfiles import ca_certificate, root_limits  # noqa: PLC0415 (as above)
 
     try:
         root, issuing = (
@@ -93,10 +115,11 @@ def require_existing_ca_matches(directory: Path, options: CAOptions) -> None:
             f"the mesh already exists, but the CA certificates in {directory} are unreadable",
             hint=Command("certmesh doctor"),
         ) from None
-    if options.constrain_root and ca_certificate.get_name_constraints(root) is None:
+    if options.root_kind and options.root_kind != root_limits.read_kind(root):
+        flag = ROOT_KIND_FLAGS[options.root_kind]
         raise MeshExistsError(
-            "the mesh already exists, and its root has no name constraints; nothing was changed",
-            hint=t"to replace the root: {Command('certmesh ca rollover start --constrain-root')}",
+            f"the mesh already exists, and its root was made without {flag}; nothing was changed",
+            hint=t"to replace the root: {Command(f'certmesh ca rollover start {flag}')}",
         )
     permitted = ca_certificate.list_permitted_subtrees(issuing)
     domains = (*options.domains, *filter(None, [options.host_domain.lstrip("*.")]))
@@ -104,7 +127,9 @@ def require_existing_ca_matches(directory: Path, options: CAOptions) -> None:
         f"{option} {shlex.quote(value)}"
         for option, values in (("--domain", domains), ("--network", options.networks))
         for value in values
-        if not any(_is_within(value, subtree) for subtree in permitted)
+        if not any(
+            root_limits.is_within(normalize_dns_name(value), subtree) for subtree in permitted
+        )
     ]
     if options.crl_url and options.crl_url.rstrip("/") != ca_certificate.get_crl_url(issuing):
         missing.append(f"--crl-url {shlex.quote(options.crl_url)}")
@@ -116,12 +141,3 @@ def require_existing_ca_matches(directory: Path, options: CAOptions) -> None:
             "changed",
             hint=Command(f"certmesh ca reissue {' '.join(missing)}"),
         )
-
-
-def _is_within(value: str, subtree: str) -> bool:
-    try:
-        inner = ipaddress.ip_network(value)
-        outer = ipaddress.ip_network(subtree)
-    except ValueError:
-        return f".{normalize_dns_name(value)}".endswith(f".{subtree}")
-    return inner.network_address in outer and inner.broadcast_address in outer

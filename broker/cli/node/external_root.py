@@ -140,15 +140,22 @@ def get_openssl_extensions_path(file: Path) -> Path:
 def _render_openssl_extensions(root: bytes) -> str:
     from cryptography import x509  # noqa: PLC0415 (takes 0.1 s and few commands need it)
 
-    extensions = x509.load_der_x509_certificate(root).extensions
+    from broker.common.certfiles.ca_certificate import get_name_constraints  # noqa: PLC0415 (as above)
+
+    certificate = x509.load_der_x509_certificate(root)
+    extensions = certificate.extensions
     key_id = extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value.digest.hex(":")
-    return (
+    text = (
         "basicConstraints = critical, CA:TRUE, pathlen:2\n"
         "keyUsage = critical, keyCertSign, cRLSign\n"
         f"subjectKeyIdentifier = {key_id.upper()}\n"
         "authorityKeyIdentifier = keyid\n"
         "extendedKeyUsage = serverAuth\n"
     )
+    if limits := get_name_constraints(certificate):
+        critical = "critical, " if limits.critical else ""
+        text += f"nameConstraints = {critical}DER:{limits.value.public_bytes().hex()}\n"
+    return text
 
 
 def _csr_to_pem(csr: bytes) -> bytes:

@@ -100,10 +100,15 @@ def format_name(name: x509.Name) -> str:
 def format_issuer(certificate: x509.Certificate) -> str:
     """Return the issuer as people know it, such as `Let's Encrypt R11`."""
     issuer = certificate.issuer
-    organization, name = (
+    organization, name, unit = (
         next((str(part.value) for part in issuer.get_attributes_for_oid(oid)), "")
-        for oid in (x509.NameOID.ORGANIZATION_NAME, x509.NameOID.COMMON_NAME)
+        for oid in (
+            x509.NameOID.ORGANIZATION_NAME,
+            x509.NameOID.COMMON_NAME,
+            x509.NameOID.ORGANIZATIONAL_UNIT_NAME,
+        )
     )
+    name = name or unit  # a mesh's intermediate has no common name
     is_named = organization.partition(" ")[0].lower() in name.lower()
     text = name if is_named else f"{organization} {name}".strip()
     return truncate(replace_unprintable(text), NAME_LENGTH_MAX) or format_name(issuer)

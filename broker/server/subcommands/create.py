@@ -136,7 +136,7 @@ def create_mesh(settings: Settings, paths: Paths, request: CreateMeshParams) -> 
             root_lifetime_s=settings.ca.root_lifetime.s,
             issuer_lifetime_s=settings.ca.issuer_lifetime.s,
             critical_constraints=request.critical_constraints,
-            constrain_root=request.constrain_root,
+            root_kind=request.root_kind,
             crl_url=request.policy.crl_url,
         ),
         now=now,

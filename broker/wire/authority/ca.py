@@ -7,6 +7,7 @@ from msgspec import Meta
 from broker.wire.api import APIRequest, endpoint
 from broker.wire.authority.policy import Patterns, Policy
 from broker.wire.authority.root_key import KitText, RootKeySharing
+from broker.wire.authority.root_kind import EarlierRoot, RootKind
 from broker.wire.base import Body, RedactedRepr, Reply, with_schema_name
 from broker.wire.ids import DER, PEM, CAState, Hex, Host, Term, Text, UnixSeconds
 from broker.wire.monitoring.problems import Problem
@@ -38,7 +39,7 @@ class CreateMeshParams(RedactedRepr, Body, frozen=True):
     networks: tuple[str, ...] = ()
     crl_url: str = ""
     critical_constraints: bool = False
-    constrain_root: bool = False
+    root_kind: RootKind = "private"
     host_domain: str = ""
     backup_copies: bool = False
     reporters: bool = False
@@ -104,6 +105,9 @@ class CAInfoView(Reply, frozen=True, tag="authority-view"):
     `permitted_names`, `permitted_networks`, `critical_constraints` and `crl_url` describe the
     intermediate. `root_constraints` lists the domains and networks that the root permits, and is
     empty if the root is unconstrained. `warnings` name clients that will reject the chain.
+
+    The root's limits do not bind the keys of `earlier_roots`. `unlimited_cross_signers` names the
+    CAs whose cross-certificate for this root has no name constraints.
     """
 
     state: CAState
@@ -128,6 +132,9 @@ class CAInfoView(Reply, frozen=True, tag="authority-view"):
     problems: tuple[Problem, ...] = ()
     root_key_sharing: RootKeySharing = ""
     kit_id: Text = ""
+    root_kind: RootKind | None = None
+    earlier_roots: tuple[EarlierRoot, ...] = ()
+    unlimited_cross_signers: tuple[Text, ...] = ()
 
 
 @endpoint("GET /v1/ca", "Get the CA's certificates and lock state on this host.", scope="read")

@@ -10,6 +10,7 @@ from broker.wire.api import APIRequest, endpoint
 from broker.wire.authority.ca import Passphrase, PassphraseText
 from broker.wire.authority.policy import Patterns
 from broker.wire.authority.root_key import KitText
+from broker.wire.authority.root_kind import RootKind
 from broker.wire.base import RedactedRepr, Reply
 from broker.wire.command_spans import Commands, Marked
 from broker.wire.ids import Count, Hex, Host, Text, UnixSeconds
@@ -32,10 +33,13 @@ RolloverPhase = Literal["none", "trusting", "switched"]
 class StartRollover(RedactedRepr, APIRequest["RolloverView"], frozen=True, tag="start-rollover"):
     """Create the next CA and announce its root. Key derivation runs in the background.
 
-    Its name constraints cover the current policy plus `names` and `networks`. `constrain_root` puts
-    them into the new root too; null follows the current root. The passphrase encrypts the new root
-    key. The recovery kit `kit` opens the current root key, which cross-signs the new root. If
-    this node has its own copy of that key and cannot open it, the request needs `without_kit`.
+    Its name constraints cover the current policy plus `names` and `networks`. The new root is of
+    the current root's kind, unless `root_kind` names another. `constrain_root` is short for the
+    kinds `policy` (true) and `unlimited` (false).
+
+    The passphrase encrypts the new root key. The recovery kit `kit` opens the current root key,
+    which cross-signs the new root. If this node has its own copy of that key and cannot open it,
+    the request needs `without_kit`.
     """
 
     passphrase: Passphrase
@@ -45,6 +49,7 @@ class StartRollover(RedactedRepr, APIRequest["RolloverView"], frozen=True, tag="
     constrain_root: bool | None = None
     kit: KitText = ""
     without_kit: bool = False
+    root_kind: RootKind | None = None
 
 
 @endpoint(

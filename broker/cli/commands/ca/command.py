@@ -3,14 +3,14 @@
 import click
 
 from broker.cli.api.client import APIClient
-from broker.cli.commands.ca import root_key
+from broker.cli.commands.ca import limits, root_key
 from broker.cli.commands.ca.cross_sign import install, request
 from broker.cli.commands.ca.destroy import destroy
 from broker.cli.commands.ca.export import export
 from broker.cli.commands.ca.key_slots import slot as slot_noun
 from broker.cli.commands.ca.policy import policy
 from broker.cli.commands.ca.reclaim import reclaim
-from broker.cli.commands.ca.reissue import build_ca_name_constraint_rows, reissue
+from broker.cli.commands.ca.reissue import reissue
 from broker.cli.commands.ca.rollover import rollover
 from broker.cli.context import CLIContext
 from broker.cli.node import primary_change_messages
@@ -102,7 +102,8 @@ def _build_ca_summary_rows(view: CAInfoView, node: NodeView) -> list[tuple[str, 
         ("sha256", group_digits(view.pin)),
         ("root", f"valid until {format_date(view.root_not_after)}"),
         ("issuing", f"valid until {format_date(view.issuing_not_after)}"),
-        *build_ca_name_constraint_rows(view),
+        *limits.build_intermediate_rows(view),
+        *limits.iter_root_rows(view),
         ("root key", describe_root_key(view.root_key, view.root_key_sharing)),
         *([("recovery kit", view.kit_id)] if view.kit_id else []),
         ("unlocked by", slots or "-"),

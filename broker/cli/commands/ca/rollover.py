@@ -10,6 +10,7 @@ import click
 
 from broker.cli.commands.ca import root_key
 from broker.cli.context import CLIContext
+from broker.cli.node.ca_options import choose_root_kind
 from broker.cli.options import DURATION, CommandGroup, pass_session
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout
@@ -67,9 +68,20 @@ def rollover() -> None:
     help="Permit this network in addition to those in the policy.",
 )
 @click.option(
-    "--constrain-root/--no-constrain-root",
-    default=None,
-    help="Whether the new root has name constraints (default: as the current root).",
+    "--limit-root",
+    is_flag=True,
+    help="Limit the new root to private domains and networks, and those in the policy.",
+)
+@click.option(
+    "--constrain-root",
+    is_flag=True,
+    help="Limit the new root to only the domains and networks in the policy.",
+)
+@click.option(
+    "--unlimited-root",
+    "--no-constrain-root",
+    is_flag=True,
+    help="Let the new root vouch for any name and purpose.",
 )
 @root_key.kit_option
 @click.option("--without-kit", is_flag=True, help="Proceed even if the old root cannot cross-sign.")
@@ -82,7 +94,7 @@ def start(
     without_kit: bool,
     names: tuple[str, ...],
     networks: tuple[str, ...],
-    constrain_root: bool | None,
+    **root_flags: bool,
 ) -> int:
     """Create the new CA and distribute its root certificate.
 
@@ -90,11 +102,14 @@ def start(
     the same root, use `ca reissue` instead. If the root is constrained, add them here, finish the
     rollover, and then run `ca reissue` with the same options to add them to the policy.
 
+    The new root is limited like the current one, unless an option says otherwise.
+
     The old root cross-signs the new one. Where the passphrase does not open the root key (see
     `ca show`), that also needs the recovery kit.
     """
     if kit_file and without_kit:
         raise click.UsageError("--kit-file and --without-kit cannot be used together")
+    root_kind = choose_root_kind(root_flags)
     secret = (
         read_secret_from_file_or_stdin(passphrase_file)
         if passphrase_file
@@ -111,7 +126,7 @@ def start(
         secret.encode(),
         names=names,
         networks=networks,
-        constrain_root=constrain_root,
+        root_kind=root_kind,
         kit=kit,
         without_kit=without_kit,
     )
@@ -119,7 +134,7 @@ def start(
     with suppress(MeshError):  # the request reports a node that does not answer
         can_cross_sign = bool(kit) or root_key.opens_with_passphrase(ctx)
     # A pending CA may lack what the options ask for, so "already started" is an error.
-    has_options = names or networks or kit or constrain_root is not None
+    has_options = names or networks or kit or root_kind
     started = api.call(request) if has_options else ctx.unless_done(lambda: api.call(request))
     if started and not can_cross_sign:
         ctx.screen.warn(

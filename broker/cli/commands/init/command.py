@@ -13,6 +13,7 @@ from broker.cli.commands.init import profiles, recovery_kit, report
 from broker.cli.context import CLIContext
 from broker.cli.node.ca_options import (
     CAOptions,
+    choose_root_kind,
     domain_option,
     network_option,
     prompt_for_domains,
@@ -132,8 +133,14 @@ NODE_NAME_VARIABLE = "CERTMESH_NODE_NAME"
 @click.option(
     "--constrain-root",
     is_flag=True,
-    help="Limit the root, too, to the permitted domains and networks. Permitting more later then "
-    "requires a new root on every device.",
+    help="Limit the root to only the permitted domains and networks, instead of all private ones. "
+    "Permitting even a private one later then requires a new root on every device.",
+)
+@click.option(
+    "--unlimited-root",
+    is_flag=True,
+    help="Let the root vouch for any name and purpose. Whoever unlocks its key can then "
+    "impersonate any website to the devices that trust it.",
 )
 @click.option(
     "--critical-constraints",
@@ -162,6 +169,7 @@ def init(ctx: CLIContext, /, **options: Any) -> int:
     """
     reject_accidental_user_node(ctx, "init NAME")
     node = _apply_node_name_from_environment(ctx, pop_node_options(options))
+    options["root_kind"] = choose_root_kind(options)
     ca_options = CAOptions(**{field: options[field] for field in CAOptions.__struct_fields__})
     if (
         membership := find_membership_from_earlier_init(
@@ -190,11 +198,8 @@ def init(ctx: CLIContext, /, **options: Any) -> int:
         build_default_node_settings(host),
     )
     asks_for_names = expects_questions and not ca_options.host_domain
-    tells_of_root = _should_tell_of_unlimited_root(ctx, options)
     try:
         if asks_for_names:
-            if tells_of_root:
-                report.print_unlimited_root_note(ctx)
             ca_options = _prompt_for_names(ctx, home, ca_options)
         will_start = is_guided and start_offer.ask(ctx)
         created = _create_mesh(home, name, ca_passphrase, profile, external_root, ca_options)
@@ -225,8 +230,7 @@ def init(ctx: CLIContext, /, **options: Any) -> int:
         profile,
         generated_passphrase=generated_passphrase,
         sign=sign,
-        is_root_constrained=ca_options.constrain_root,
-        shows_unlimited_root=tells_of_root and not asks_for_names,
+        root_kind=ca_options.root_kind or "private",
         shows_profile=_shows_profile(options, profile, is_guided=is_guided),
         will_start=will_start,
     ).print(ctx)
@@ -236,11 +240,6 @@ def init(ctx: CLIContext, /, **options: Any) -> int:
 
 def _is_read_by_person(ctx: CLIContext) -> bool:
     return ctx.is_interactive and not (ctx.yes or ctx.json)
-
-
-def _should_tell_of_unlimited_root(ctx: CLIContext, options: dict[str, Any]) -> bool:
-    """With --root, devices trust the external root instead of ours."""
-    return _is_read_by_person(ctx) and not (options["constrain_root"] or options["root"])
 
 
 def _is_guided(ctx: CLIContext, options: dict[str, Any]) -> bool:
@@ -398,7 +397,7 @@ def _create_mesh(
         outside_key=external_root.key,
         backup_copies=profile.name in {"just-me", "my-team"},
         reporters=True,
-        **asdict(ca_options),
+        **{name: value for name, value in asdict(ca_options).items() if value is not None},
     )
     return run_broker_subcommand(
         home.paths, "create", params, CreateMeshResult, progress_text="creating the CA"

@@ -15,6 +15,7 @@ from broker.common.display.formatting import group_digits
 from broker.common.sentences import Sentence, Wording
 from broker.wire.authority.ca import CreateMeshResult
 from broker.wire.authority.profiles import ProfileDefaults
+from broker.wire.authority.root_kind import RootKind
 
 Rows = Iterator[tuple[str, Wording]]
 
@@ -27,7 +28,6 @@ class NewMesh(msgspec.Struct, frozen=True):
     Attributes:
         generated_passphrase: Empty if the user supplied one, which is never printed.
         sign: The command that signs the CSR for an external root, and the file that it writes.
-        shows_unlimited_root: True if no question came, at which the user could have limited it.
         shows_profile: False if the user asked for neither a profile nor TOTP codes.
     """
 
@@ -35,8 +35,7 @@ class NewMesh(msgspec.Struct, frozen=True):
     profile: ProfileDefaults
     generated_passphrase: str
     sign: tuple[str, str] | None
-    is_root_constrained: bool
-    shows_unlimited_root: bool
+    root_kind: RootKind
     shows_profile: bool
     will_start: bool
 
@@ -62,6 +61,7 @@ class NewMesh(msgspec.Struct, frozen=True):
         payload = to_json_value(self.created) | asdict(self.profile)
         payload |= {"name": self.created.name, "profile": self.profile.name, "home": str(ctx.home)}
         payload |= {"next": [command for command, _ in self._iter_steps(ctx)], "changed": True}
+        payload["root_kind"] = self.root_kind
         if self.generated_passphrase:
             payload["passphrase"] = self.generated_passphrase
         ctx.screen.print_json("init", payload)
@@ -112,7 +112,7 @@ class NewMesh(msgspec.Struct, frozen=True):
             yield "host names", Sentence(t"HOST.{created.domain}; to add a domain: {command}")
         yield "may sign", ", ".join(created.permitted_names)
         yield "", ", ".join(created.permitted_networks) or "no IP addresses"
-        if self.is_root_constrained:
+        if self.root_kind == "policy":
             cost = "permitting more requires a new root on every device"
             yield "", f"the root has the same limits: {cost}"
         elif ctx.verbose:
@@ -120,13 +120,8 @@ class NewMesh(msgspec.Struct, frozen=True):
                 "",
                 Sentence(t"to permit more: {ctx.format_command('ca reissue --domain DOMAIN')}"),
             )
-        if self.shows_unlimited_root:
-            destroy = ctx.format_command("ca destroy")
+        if self.root_kind == "unlimited":
             yield "root", f"unlimited: {ROOT_RISK}"
-            yield (
-                "",
-                Sentence(t"to limit it, run {destroy} now, and repeat this with --constrain-root"),
-            )
 
     def _iter_secret_rows(self) -> Rows:
         if self.shows_profile:
@@ -140,12 +135,6 @@ class NewMesh(msgspec.Struct, frozen=True):
             yield "recovery", first
             yield from (("", line) for line in others)
             yield "", "the recovery kit: you cannot restore a backup without it"
-
-
-def print_unlimited_root_note(ctx: CLIContext) -> None:
-    """Precede a question, so that the user can still stop and choose a limited root."""
-    ctx.screen.print_note(f"The root will be unlimited: {ROOT_RISK}.")
-    ctx.screen.print_note("To limit it to your domains, press Ctrl-C and add --constrain-root.")
 
 
 def print_totp_qr(ctx: CLIContext, created: CreateMeshResult) -> None:

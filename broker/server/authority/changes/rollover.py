@@ -7,10 +7,8 @@ them (see `authority.keys.rollover_keys`).
 """
 
 from broker.common import errors
-from broker.common.certfiles.ca_certificate import (
-    get_name_constraints,
-    has_critical_name_constraints,
-)
+from broker.common.certfiles import root_limits
+from broker.common.certfiles.ca_certificate import has_critical_name_constraints
 from broker.common.display.formatting import format_date, group_digits
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
@@ -52,6 +50,7 @@ from broker.server.rules.pki.seal_format import make_argon2_cost
 from broker.server.rules.policy.rules import apply_policy_patch
 from broker.wire.authority import rollover
 from broker.wire.authority.policy import PolicyPatch
+from broker.wire.authority.root_kind import RootKind
 from broker.wire.base import ErrorReply
 from broker.wire.codec import convert_error_to_reply, encode
 from broker.wire.command_spans import pack
@@ -298,9 +297,7 @@ def _build_next_ca_profile(
     )
     permitted = apply_policy_patch(mesh.policy, extension)
     vault = get_stored_ca_or_raise(authority)
-    root = parse_der_certificate(vault.root)
     issuing = parse_der_certificate(vault.issuing)
-    is_constrained = get_name_constraints(root) is not None
     return CAProfile(
         mesh_id=mesh.mesh_id,
         mesh_name=mesh.name,
@@ -310,9 +307,21 @@ def _build_next_ca_profile(
         issuer_lifetime_s=authority.settings.ca.issuer_lifetime.s,
         generation=len(authority.ledger.rollovers()) + 2,
         critical_constraints=has_critical_name_constraints(issuing),
-        constrain_root=is_constrained if request.constrain_root is None else request.constrain_root,
+        root_kind=_choose_root_kind(request, vault.root),
         crl_url=mesh.policy.crl_url,
     )
+
+
+def _choose_root_kind(request: rollover.StartRollover, root: bytes) -> RootKind:
+    if request.constrain_root is None:
+        return request.root_kind or root_limits.read_kind(parse_der_certificate(root))
+    kind: RootKind = "policy" if request.constrain_root else "unlimited"
+    if request.root_kind not in {None, kind}:
+        raise errors.PolicyRefusedError(
+            f"constrain_root asks for the root kind {kind}, but root_kind is {request.root_kind}",
+            hint="send only root_kind",
+        )
+    return kind
 
 
 def _complete_rollover_start(

@@ -14,15 +14,17 @@ from typing import Annotated
 from msgspec import Meta
 
 from broker.common import errors
+from broker.common.certfiles import root_limits
 from broker.common.certfiles.ca_certificate import (
     has_critical_name_constraints,
     list_permitted_subtrees,
 )
+from broker.common.clock import wall_clock_s
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
 from broker.common.sentences import Command
 from broker.common.units import UnixSeconds
-from broker.server.authority.keys import cross_certificate_status, root_key
+from broker.server.authority.keys import cross_certificate_status, other_roots, root_key
 from broker.server.authority.keys.key_slot_secret_files import read_slot_secret, read_systemd_secret
 from broker.server.authority.keys.state import AuthorityState
 from broker.server.authority.keys.vault import StoredCA, read_key_slot_secret
@@ -279,6 +281,8 @@ def build_ca_info_view(authority: AuthorityState) -> CAInfoView:
         authority, mesh.pin
     )
     problems = cross_certificate_status.list_chain_compatibility_warnings(authority, mesh, vault)
+    root = parse_der_certificate(vault.root)
+    now = wall_clock_s()
     return CAInfoView(
         state=authority.keys.state,
         mesh_name=mesh.name,
@@ -309,7 +313,10 @@ def build_ca_info_view(authority: AuthorityState) -> CAInfoView:
         crl_url=bounds.crl_url,
         warnings=list_texts(problems),
         problems=problems,
-        root_constraints=list_permitted_subtrees(parse_der_certificate(vault.root)),
+        root_constraints=list_permitted_subtrees(root),
+        root_kind=root_limits.read_kind(root),
+        earlier_roots=other_roots.list_earlier(authority, now),
+        unlimited_cross_signers=other_roots.list_unlimited_cross_signers(authority, now),
     )
 
 

@@ -7,8 +7,10 @@ domains and networks, so a stolen key is useless for public names. Both DNS name
 are always constrained: a name type with no permitted subtree is excluded entirely, because RFC 5280
 4.2.1.10 leaves an unmentioned type unrestricted.
 
+The root has constraints of its own, which depend on its kind (see `certfiles.root_limits`).
+
 The constraints are not critical by default, because Mbed TLS cannot parse a certificate in which
-they are. Clients that understand them enforce them either way. The root has them only on request.
+they are. Clients that understand them enforce them either way.
 """
 
 import ipaddress
@@ -21,6 +23,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from broker.common.certfiles import root_limits
 from broker.common.certfiles.ca_certificate import build_crl_distribution_point
 from broker.common.certfiles.x509_fields import PARSE_ERRORS
 from broker.common.certfiles.x509_fields import (
@@ -33,6 +36,7 @@ from broker.server.rules.pki.chain import (
     convert_to_utc_datetime,
     encode_public_key_info,
 )
+from broker.wire.authority.root_kind import RootKind
 from broker.wire.base import RedactedRepr
 from broker.wire.hostname import is_dns_name
 
@@ -42,6 +46,8 @@ NAME_LENGTH_MAX = 40
 """Maximum length of the mesh name within a common name, which X.520 limits to 64."""
 ALL_IPV4 = ipaddress.IPv4Network("0.0.0.0/0")
 ALL_IPV6 = ipaddress.IPv6Network("::/0")
+TLS_ONLY = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
+"""Rules out email and code signing below a CA."""
 
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
@@ -63,7 +69,7 @@ class CAProfile(msgspec.Struct, frozen=True):
     issuer_lifetime_s: int
     generation: int = 1
     critical_constraints: bool = False
-    constrain_root: bool = False
+    root_kind: RootKind = "private"
     crl_url: str = ""
 
 
@@ -101,14 +107,15 @@ def create_authority(
     constraints = build_name_constraints(profile.permitted_names, profile.permitted_networks)
     root_key = ec.generate_private_key(ec.SECP256R1())
     issuing_key = ec.generate_private_key(ec.SECP256R1())
-    root_name = root_subject or _build_ca_subject(profile, "root")
-    issuing_name = issuing_subject
-    issuing_name = issuing_name or _build_ca_subject(profile, "issuing CA")
+    root_name = root_subject or _build_ca_subject(profile, "root", NameOID.COMMON_NAME)
+    # wolfSSL 5.5 checks an intermediate's common name against the root's permitted domains.
+    issuing_name = issuing_subject or _build_ca_subject(
+        profile, "issuing CA", NameOID.ORGANIZATIONAL_UNIT_NAME
+    )
     root_id = _compute_root_key_identifier(root_key)
     root = _make_ca_certificate_builder(root_key, root_name, serials[0], root_id, ROOT_PATH_LENGTH)
     root = _set_validity_period(root, now, profile.root_lifetime_s).issuer_name(root_name)
-    if profile.constrain_root:
-        root = root.add_extension(constraints, critical=profile.critical_constraints)
+    root = _add_root_limits(root, profile)
     issuing_id = compute_key_identifier(encode_public_key_info(issuing_key.public_key()))
     issuing = _make_ca_certificate_builder(issuing_key, issuing_name, serials[1], issuing_id, 0)
     # The issuing CA must not outlive its root, or its certificates could not be verified.
@@ -147,17 +154,32 @@ def pem_to_der(text: str) -> bytes:
     return certificates[0].public_bytes(Encoding.DER)
 
 
-def _build_ca_subject(profile: CAProfile, label: str) -> x509.Name:
+def _build_ca_subject(
+    profile: CAProfile, label: str, attribute: x509.ObjectIdentifier
+) -> x509.Name:
     # The ID distinguishes two meshes with the same name in a trust store.
-    common_name = f"{profile.mesh_name[:NAME_LENGTH_MAX]} {label} {profile.mesh_id[:8]}"
+    name = f"{profile.mesh_name[:NAME_LENGTH_MAX]} {label} {profile.mesh_id[:8]}"
     if profile.generation > 1:
-        common_name = f"{common_name} {profile.generation}"
+        name = f"{name} {profile.generation}"
     return x509.Name(
         [
             x509.NameAttribute(NameOID.ORGANIZATION_NAME, "certmesh"),
-            x509.NameAttribute(NameOID.COMMON_NAME, common_name),
+            x509.NameAttribute(attribute, name),
         ]
     )
+
+
+def _add_root_limits(root: x509.CertificateBuilder, profile: CAProfile) -> x509.CertificateBuilder:
+    if profile.root_kind == "unlimited":
+        return root
+    domains = tuple(map(_parse_domain, profile.permitted_names))
+    networks = profile.permitted_networks
+    if profile.root_kind == "private":
+        domains, networks = root_limits.add_private_subtrees(domains, networks)
+    # A private root's are never critical, so that a reissue suffices to admit Mbed TLS again.
+    is_critical = profile.critical_constraints and profile.root_kind == "policy"
+    root = root.add_extension(build_name_constraints(domains, networks), critical=is_critical)
+    return root.add_extension(TLS_ONLY, critical=False)
 
 
 def _make_ca_certificate_builder(
@@ -210,7 +232,6 @@ def _add_issuing_ca_extensions(
     constraints: x509.NameConstraints,
     root_identifier: bytes,
 ) -> x509.CertificateBuilder:
-    usages = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
     authority = x509.AuthorityKeyIdentifier(root_identifier, None, None)
     if profile.crl_url:
         point = build_crl_distribution_point(profile.crl_url, root_identifier)
@@ -218,8 +239,7 @@ def _add_issuing_ca_extensions(
     return (
         builder.add_extension(authority, critical=False)
         .add_extension(constraints, critical=profile.critical_constraints)
-        # Restrict the issuing CA to TLS: no email or code signing under this root.
-        .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
+        .add_extension(TLS_ONLY, critical=False)
     )
 
 

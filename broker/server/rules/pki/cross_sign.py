@@ -2,7 +2,7 @@
 
 A service sends its leaf, the issuing certificate and the cross-signed certificate (RFC 4158 2.2). A
 client that trusts the next root stops there. Other clients continue to the old root, until it
-expires.
+expires. They never see the next root itself, so the cross-signed certificate repeats its limits.
 """
 
 import functools
@@ -94,6 +94,9 @@ def cross_sign_root(
         )
         .add_extension(x509.AuthorityKeyIdentifier(root_id, None, None), critical=False)
     )
+    for extension in subject.extensions:
+        if isinstance(extension.value, x509.NameConstraints | x509.ExtendedKeyUsage):
+            builder = builder.add_extension(extension.value, critical=extension.critical)
     if crl_url:
         point = build_crl_distribution_point(crl_url, root_id)
         builder = builder.add_extension(point, critical=False)

@@ -187,9 +187,9 @@ def create_cross_sign_csr(root: bytes, root_key: bytes) -> bytes:
     """Return a PKCS #10 CSR (DER) for cross-signing the mesh's root."""
     subject = x509.load_der_x509_certificate(root)
     builder = x509.CertificateSigningRequestBuilder().subject_name(subject.subject)
-    for kind in (x509.BasicConstraints, x509.KeyUsage, x509.SubjectKeyIdentifier):
-        extension = subject.extensions.get_extension_for_class(kind)
-        builder = builder.add_extension(extension.value, critical=extension.critical)
+    for extension in subject.extensions:
+        if not isinstance(extension.value, x509.ExtendedKeyUsage):
+            builder = builder.add_extension(extension.value, critical=extension.critical)
     builder = builder.add_extension(SERVER_AUTH_ONLY, critical=False)
     return builder.sign(_load_signing_key(root_key), hashes.SHA256()).public_bytes(Encoding.DER)
 
