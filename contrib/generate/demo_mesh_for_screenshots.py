@@ -75,7 +75,9 @@ def running_demo_mesh() -> Iterator[ScreenshotDemoMesh]:
     with create_fake_hosts(("atlas", *MEMBERS, GUEST), PORT) as site, ExitStack() as servers:
         mesh = ScreenshotDemoMesh(site)
         made = json.loads(
-            mesh.run_and_assert_exit_code("atlas", "certmesh init home --json").stdout
+            mesh.run_and_assert_exit_code(
+                "atlas", "certmesh init home --open-enrollment --json"
+            ).stdout
         )
         mesh.run_and_assert_exit_code("atlas", "certmesh up")
         for host in MEMBERS:

@@ -218,7 +218,6 @@ def _render_failover_timeline() -> str:
 
 def _render_profiles_table() -> str:
     labels = {
-        "TOTP enrollment is open": "enrollment_open",
         "TOTP enrollment requires approval": "approval",
         "Decisions require a named operator": "operator_required",
         "Unattended unlock is allowed": "unattended",

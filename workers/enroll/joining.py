@@ -15,11 +15,12 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from broker.common import errors
 from broker.common.clock import boottime_ms, wall_clock_s
+from broker.common.display.invite_hint import format_invite_hint
 from broker.common.display.wordlist import load_wordlist
 from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.files import ensure_private_directory, write_atomic
 from broker.common.runtime.paths import Paths
-from broker.common.sentences import Command, on_host
+from broker.common.sentences import Command
 from broker.common.settings.advertised_addresses import choose_advertised_addresses
 from broker.common.settings.sections import Settings
 from broker.wire.checksummed_json import encode_with_checksum
@@ -157,12 +158,8 @@ class JoinAttempt:
             ticket = None
         if ticket is None and target.method == "totp" and not mesh.open:
             raise errors.EnrollmentClosedError(
-                "TOTP enrollment is closed; the code was not sent",
-                hint=on_host(
-                    "the CA",
-                    t"{Command('certmesh enrollment open')}, or "
-                    t"{Command(f'certmesh invite create {target.host}')}",
-                ),
+                "TOTP enrollment is closed, so hosts join by invite; the code was not sent",
+                hint=format_invite_hint(target.host),
             )
         return self._request_and_install_certificate(ca, ticket)
 

@@ -13,27 +13,30 @@ class ProfileDefaults(msgspec.Struct, frozen=True):
     """The defaults of one profile.
 
     Attributes:
-        enrollment_open: TOTP enrollment is enabled.
         approval: Each TOTP join needs approval.
         operator_required: Decisions need an operator name.
         unattended: The CA unlocks automatically at boot.
+        enrollment_open: TOTP enrollment is enabled. Only an operator does that, never a profile.
     """
 
     name: Profile
-    enrollment_open: bool
     approval: bool
     operator_required: bool
     unattended: bool
+    enrollment_open: bool = False
 
 
 PROFILES: dict[str, ProfileDefaults] = {
     row.name: row
     for row in (
-        ProfileDefaults("just-me", True, False, False, True),  # noqa: FBT003 (a table, read by column)
-        ProfileDefaults("my-team", True, True, True, True),  # noqa: FBT003
-        ProfileDefaults("my-organization", False, True, True, False),  # noqa: FBT003
+        ProfileDefaults("just-me", approval=False, operator_required=False, unattended=True),
+        ProfileDefaults("my-team", approval=True, operator_required=True, unattended=True),
+        ProfileDefaults("my-organization", approval=True, operator_required=True, unattended=False),
     )
 }
+
+PROFILES_WITHOUT_CODES: frozenset[Profile] = frozenset({"my-organization"})
+"""A mesh with one of these profiles is not compliant while TOTP enrollment is open."""
 
 INITIAL_GRACE_S: dict[Profile, int] = {
     "just-me": 365 * 86_400,

@@ -136,6 +136,7 @@ def _create_mesh(scenario: LeakScenario) -> dict[str, Any]:
     arguments = [
         "init",
         "home",
+        "--open-enrollment",
         *build_node_cli_options("atlas", "127.0.0.1"),
         *settings,
         "--passphrase-file",

@@ -118,7 +118,7 @@ def test_seven_changes_survive_the_loss_of_the_only_key_holder(site):
         "cert grant web@birch --name web.home.arpa",
         "ca policy set leaf_lifetime=40d",
         "token create monitor",
-        "enrollment close",
+        "enrollment open",
         "device revoke tablet",
     ):
         site.sh("atlas", f"certmesh --yes {change}")
@@ -140,7 +140,7 @@ def test_seven_changes_survive_the_loss_of_the_only_key_holder(site):
     site.sh("birch", "certmesh cert add web --to /srv/web")
     assert site.ask("atlas", "ca policy show")["policy"]["leaf_lifetime_s"] == 40 * 86_400
     assert "monitor" in site.sh("atlas", "certmesh token list")
-    assert site.ask("atlas", "status")["enrollment_open"] is False
+    assert site.ask("atlas", "status")["enrollment_open"] is True
     assert site.ask("atlas", "review list")["reviews"] == []
     assert site.sh("dune", VERIFY, phone).endswith(": OK\n")
     site.sh("atlas", "certmesh login revoke phone --yes")

@@ -339,8 +339,10 @@ def test_totp_code_is_not_sent_while_enrollment_is_closed(
     fake_enrollment_ca: FakeEnrollmentCA,
 ) -> None:
     fake_enrollment_ca.is_open = False
-    with pytest.raises(EnrollmentClosedError):
+    with pytest.raises(EnrollmentClosedError) as refused:
         join_runner.run(url=fake_primary.url, totp="123456", pin=ca.pin)
+    for command in ("invite create", "join INVITE", "enrollment open"):
+        assert f"certmesh {command}" in refused.value.hint
     assert fake_enrollment_ca.bodies == []
 
 

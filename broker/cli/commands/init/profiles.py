@@ -1,7 +1,7 @@
-"""Profiles for `certmesh init`: presets for enrollment, approval and unlocking.
+"""Profiles for `certmesh init`: presets for approval and unlocking.
 
-Each setting can be overridden with an option to init, or later with `certmesh ca policy set`,
-`certmesh enrollment open|close` and `certmesh ca slot`.
+Each setting can be overridden with an option to init, or later with `certmesh ca policy set` and
+`certmesh ca slot`. No profile opens TOTP enrollment.
 """
 
 import shlex
@@ -18,14 +18,16 @@ from broker.wire.authority.profiles import (
     INITIAL_GRACE_S,
     PROFILE_ALIASES,
     PROFILES,
+    PROFILES_WITHOUT_CODES,
     ProfileDefaults,
 )
 from broker.wire.hostname import normalize_dns_name
 
 DEFAULT_PROFILE: Profile = "my-team"
 """What a script gets that chooses no profile."""
-INVITE_ONLY = replace(PROFILES["just-me"], enrollment_open=False, approval=True)
+GUIDED_PROFILE = replace(PROFILES["just-me"], approval=True)
 """What a person gets who chooses no profile. If they turn codes on, each join needs approval."""
+INVITE_ONLY = GUIDED_PROFILE
 PROFILE_FIELDS = ("enrollment_open", "approval", "operator_required", "unattended")
 
 
@@ -38,25 +40,21 @@ def apply_profile_overrides(
     profile: ProfileDefaults, overrides: Mapping[str, bool | None]
 ) -> ProfileDefaults:
     """Return the profile with overrides applied. None and missing values are ignored."""
-    pairs = ((overrides.get(field), getattr(profile, field)) for field in PROFILE_FIELDS)
-    return ProfileDefaults(
-        profile.name, *(default if override is None else override for override, default in pairs)
-    )
+    given = [field for field in PROFILE_FIELDS if overrides.get(field) is not None]
+    return replace(profile, **{field: overrides[field] for field in given})
 
 
 def describe_profile(profile: ProfileDefaults) -> str:
     """Describe a profile's settings in one line."""
     approver = "a named operator" if profile.operator_required else "an operator"
-    parts = (
-        "hosts can enroll with a TOTP code" if profile.enrollment_open else "enrollment is closed",
-        f"{approver} approves each TOTP enrollment"
-        if profile.approval
-        else "no approval is required",
-        "the CA unlocks automatically at boot"
-        if profile.unattended
-        else "the CA is unlocked manually",
-    )
-    return ", ".join(parts)
+    if not profile.enrollment_open:
+        joining = "hosts join by invite"
+    elif profile.approval:
+        joining = f"hosts can enroll with a TOTP code, {approver} approves each TOTP enrollment"
+    else:
+        joining = "hosts can enroll with a TOTP code, no approval is required"
+    unlocking = "unlocks automatically at boot" if profile.unattended else "is unlocked manually"
+    return f"{joining}, the CA {unlocking}"
 
 
 def build_initial_policy(profile: ProfileDefaults, settings: PolicySettings) -> Policy:
@@ -80,12 +78,15 @@ def build_initial_policy(profile: ProfileDefaults, settings: PolicySettings) -> 
 def list_commands_to_match(mesh: MeshOptions, options: Mapping[str, Any]) -> list[str]:
     """Return the commands that would make an existing mesh what the options of `init` ask for.
 
-    An option that was not given asks for nothing, but a profile asks for all four of its settings.
+    An option that was not given asks for nothing, but a profile asks for all of its settings. It
+    leaves enrollment as the operator has set it, unless it forbids codes.
     """
     wanted = {field: options[field] for field in PROFILE_FIELDS if options[field] is not None}
     if options["profile"]:
         profile = apply_profile_overrides(get_profile(options["profile"]), options)
         wanted = {"profile": profile.name} | {f: getattr(profile, f) for f in PROFILE_FIELDS}
+        if options["enrollment_open"] is None and profile.name not in PROFILES_WITHOUT_CODES:
+            del wanted["enrollment_open"]
     is_open = wanted.pop("enrollment_open", mesh.enrollment_open)
     current = mesh.policy
     differing = _find_policy_changes(current, wanted)

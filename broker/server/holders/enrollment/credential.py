@@ -8,9 +8,10 @@ import hashlib
 import msgspec
 
 from broker.common import errors
+from broker.common.display.invite_hint import format_invite_hint
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
-from broker.common.sentences import Command, on_host
+from broker.common.sentences import Command
 from broker.common.units import UnixSeconds
 from broker.server.authority.keys.enrollment_secret import get_totp_enrollment_secret
 from broker.server.engine.core.batch import Batch
@@ -155,11 +156,8 @@ def _verify_totp_code(
     mesh = enrollment.node.require_active_primary_role()
     if not mesh.enrollment_open:
         raise errors.EnrollmentClosedError(
-            "TOTP enrollment is closed",
-            hint=on_host(
-                "the CA",
-                t"{Command('certmesh enrollment open')}, or {Command('certmesh invite create')}",
-            ),
+            "TOTP enrollment is closed, so hosts join by invite",
+            hint=format_invite_hint("HOST"),
         )
     window = enrollment.settings.enrollment.totp_window
     step = find_matching_time_step(

@@ -16,7 +16,7 @@ from broker.common.sentences import Command, Sentence, Wording
 from broker.common.text import TEXT_LENGTH_MAX, abbreviate_list
 from broker.common.units import DAY_S, UnixSeconds
 from broker.wire.authority.policy import Policy
-from broker.wire.authority.profiles import PROFILES
+from broker.wire.authority.profiles import PROFILES, PROFILES_WITHOUT_CODES
 from broker.wire.cluster.audit import ComplianceRuleResult
 from broker.wire.command_spans import pack
 from broker.wire.node import OutageToleranceView
@@ -114,7 +114,7 @@ def _evaluate_enrollment_rules(inputs: ComplianceInputs) -> Iterator[ComplianceR
             t"{Command('certmesh ca policy set operator_required=yes')}"
         ),
     )
-    if inputs.enrollment_open and not profile.enrollment_open:
+    if inputs.enrollment_open and policy.profile in PROFILES_WITHOUT_CODES:
         detail = f"TOTP enrollment is open, but profile {policy.profile} requires it to be closed"
         yield _make_rule_result("enrollment", "fail", detail, Command("certmesh enrollment close"))
     else:

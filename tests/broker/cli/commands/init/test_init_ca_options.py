@@ -101,10 +101,10 @@ def test_repeated_init_succeeds_only_if_the_mesh_is_as_requested(certmesh: Certm
     for same in (first, ("init", "--no-approval"), ("init", "--profile", "solo")):
         assert certmesh("--json", *same).body["changed"] is False
     for options, advice in {
-        ("--profile", "org"): "ca policy set profile=my-organization; .* enrollment close$",
+        ("--profile", "org"): "ca policy set profile=my-organization$",
         ("--profile", "team", "--attended"): "set profile=my-team unattended=no$",
         ("--approval",): "ca policy set approval=yes$",
-        ("--closed",): "enrollment close$",
+        ("--open-enrollment",): "enrollment open$",
         ("--host-domain", "home.arpa"): "ca policy set host_domain=home.arpa$",
         ("--host-domain", "corp"): "ca reissue --domain corp$",
         ("--request", "ca.csr"): "ca request ca.csr$",

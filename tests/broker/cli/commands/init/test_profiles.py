@@ -34,7 +34,7 @@ def _add_repository_to_pythonpath(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     ("question", "answers"),
     [
-        ("enrollment_open", (True, True, False)),
+        ("enrollment_open", (False, False, False)),
         ("approval", (False, True, True)),
         ("operator_required", (False, True, True)),
         ("unattended", (True, True, False)),
@@ -62,11 +62,11 @@ def test_apply_profile_overrides_changes_only_given_values() -> None:
     assert apply_profile_overrides(team, {}) == team
     assert apply_profile_overrides(team, {"approval": None, "name": True}) == team
     changed = apply_profile_overrides(
-        team, {"enrollment_open": False, "approval": False, "unattended": False}
+        team, {"enrollment_open": True, "approval": False, "unattended": False}
     )
     assert (
         describe_profile(changed)
-        == "enrollment is closed, no approval is required, the CA is unlocked manually"
+        == "hosts can enroll with a TOTP code, no approval is required, the CA is unlocked manually"
     )
     assert changed.operator_required is True
     assert {get_profile(short).name for short in PROFILE_ALIASES} == set(PROFILES)
@@ -96,13 +96,34 @@ def test_init_applies_profile_to_ledger_unlock_file_and_output(
     assert f"{profile}: {describe_profile(row)}" in result.out
     is_open, policy = read_enrollment_and_policy(home)
     assert (is_open, policy.approval, policy.operator_required, policy.unattended) == (
-        row.enrollment_open,
+        False,
         row.approval,
         row.operator_required,
         row.unattended,
     )
     assert bool(list(home.rglob("ca-unlock*"))) is row.unattended
     assert ("ca unlock" in result.out) is not row.unattended
+
+
+@pytest.mark.long
+def test_init_in_a_script_admits_only_invited_hosts(home: Path, certmesh: Certmesh) -> None:
+    assert certmesh("init", "demo", "--json", *LOCAL).body["enrollment_open"] is False
+    assert read_enrollment_and_policy(home)[0] is False
+    refused = certmesh("init", "demo", "--profile", "my-team", "--open-enrollment", "--json")
+    assert refused.body["hint"].endswith("enrollment open")
+
+
+@pytest.mark.long
+def test_repeated_init_leaves_open_enrollment_alone(home: Path, certmesh: Certmesh) -> None:
+    """A provisioning script runs again on a mesh that was created with codes."""
+    script = ("init", "demo", "--profile", "just-me", "--json", *LOCAL)
+    assert certmesh(*script, "--open-enrollment").body["changed"] is True
+    assert certmesh(*script).body["changed"] is False
+    assert read_enrollment_and_policy(home)[0] is True
+    for options in (("--profile", "just-me", "--closed"), ("--profile", "my-organization")):
+        assert (
+            certmesh("init", "demo", *options, "--json").body["hint"].endswith("enrollment close")
+        )
 
 
 @pytest.mark.long
@@ -141,8 +162,8 @@ def test_init_with_just_me_profile_still_configures_the_approval_queue(
         ((), "just-me", False, False),
         (("--open-enrollment",), "just-me", True, True),
         (("--qr",), "just-me", False, True),
-        (("--yes",), "my-team", True, True),
-        (("--profile", "my-team"), "my-team", True, True),
+        (("--yes",), "my-team", False, True),
+        (("--profile", "my-team"), "my-team", False, True),
     ],
 )
 def test_init_on_a_terminal_admits_only_invited_hosts_unless_asked(
