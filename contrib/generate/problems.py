@@ -89,6 +89,7 @@ _GUIDES: dict[str, str] = {
     Code.NODE_REMOVED: "[Re-enroll a host](../guides/recover.md#re-enroll-a-host)",
     "ocsp": "[Limits of OCSP](client-checks.md#limits-of-ocsp)",
     "outage": "[CA outages](renewal.md#ca-outages)",
+    Code.POLICY_TOO_WIDE: "[Values that are refused](ca.md#values-that-are-refused)",
     "primary": _FAILOVER,
     Code.PRIMARY_RESTRICTED: "[Two-node meshes](failover.md#two-node-meshes)",
     "process": "[The node is not running](../guides/troubleshooting.md#the-node-is-not-running)",

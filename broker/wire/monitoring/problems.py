@@ -420,6 +420,8 @@ class ProblemCode(StrEnum):
     """A TOTP code alone enrolls a host."""
     POLICY_SERVICE_LIFETIMES = "policy.service_lifetimes"
     """A new lifetime does not apply to services that have their own."""
+    POLICY_TOO_WIDE = "policy.too_wide"
+    """The policy allows a public suffix, such as `dev`, or a large part of the internet."""
     POLICY_UNATTENDED_SLOT = "policy.unattended_slot"
     """This node unlocks the CA unattended, which the policy forbids."""
 

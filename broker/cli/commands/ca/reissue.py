@@ -2,14 +2,14 @@
 
 import click
 
-from broker.cli.commands.ca import root_key
+from broker.cli.commands.ca import limits, root_key
 from broker.cli.context import CLIContext
 from broker.cli.node.ca_options import domain_option, network_option
 from broker.cli.node.crl_url import confirm_crl_url_works
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.json_output import to_json_value
 from broker.common.runtime.exit_codes import Exit
-from broker.wire.authority.ca import CAInfoView, GetCAInfo, ReissueIssuingCertificate
+from broker.wire.authority.ca import GetCAInfo, ReissueIssuingCertificate
 from broker.wire.monitoring.problems import ProblemCode, list_received
 
 TIMEOUT_MS = 60_000
@@ -76,7 +76,7 @@ def reissue(
             if is_reissued
             else "the intermediate CA certificate needed no change"
         )
-        ctx.screen.print_label_value_pairs(build_ca_name_constraint_rows(view))
+        ctx.screen.print_label_value_pairs(limits.build_intermediate_rows(view))
     ctx.screen.report_all(list_received(view.problems, view.warnings))
     if before.crl_url not in {"", view.crl_url}:
         ctx.screen.report(
@@ -88,18 +88,4 @@ def reissue(
             "hosts and their services get the new chain automatically, and devices with "
             "their next certificate; replace any copy of `ca export --bundle`"
         )
-        if domains or networks:
-            ctx.screen.print_note("hosts that use SSH certificates must repeat `ssh enable`")
     return Exit.OK
-
-
-def build_ca_name_constraint_rows(view: CAInfoView) -> list[tuple[str, str]]:
-    """Return the rows that show what the CA may sign."""
-    where = "root and intermediate" if view.root_constraints else "intermediate only"
-    criticality = "critical" if view.critical_constraints else "not critical"
-    return [
-        ("names", ", ".join(view.permitted_names) or "none"),
-        ("networks", ", ".join(view.permitted_networks) or "none"),
-        ("constraints", f"{where}, {criticality}"),
-        *([("CRL URL", view.crl_url)] if view.crl_url else []),
-    ]

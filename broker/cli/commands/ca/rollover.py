@@ -211,11 +211,6 @@ def finish(ctx: CLIContext, *, dry_run: bool, force: bool) -> int:
     ctx.screen.print_note(
         t"earlier backups restore the old CA, which will no longer be trusted; {advice}"
     )
-    ctx.screen.print_note(
-        t"ACME accounts carry over; if an EAB key may have been copied, check "
-        t"{Command('certmesh device show DEVICE')}, and revoke unknown accounts: "
-        t"{Command('certmesh device revoke DEVICE --account ID')}"
-    )
     return Exit.OK
 
 

@@ -19,6 +19,7 @@ from broker.server.authority.names.policy import (
     format_permitted_domains,
     journal_policy_change,
     read_from_name_constraints,
+    require_additions_limited,
 )
 from broker.server.authority.signing.issue import SERIAL_BYTES, make_serial_from_random_bytes
 from broker.server.authority.signing.unlock import build_ca_info_view, get_stored_ca_or_raise
@@ -55,6 +56,7 @@ def reissue_intermediate(
     vault = get_stored_ca_or_raise(authority)
     current = node.require_key_holder_role().policy
     policy = _apply_to_policy(current, request)
+    require_additions_limited(current, policy)
     if policy != current and node.role == "primary":
         node.require_active_primary_role()
         node.require_no_other_primary_possible(caller.now_ms)

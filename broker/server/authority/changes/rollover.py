@@ -33,6 +33,7 @@ from broker.server.authority.keys.cross_certificate_status import external_chain
 from broker.server.authority.keys.rollover_keys import has_ca_key, require_next_ca_wrapping_key
 from broker.server.authority.keys.state import AuthorityState
 from broker.server.authority.keys.vault import INACTIVE_PIN_DIGITS
+from broker.server.authority.names.policy import require_additions_limited
 from broker.server.authority.signing.bundle import get_or_sign_trust_bundle
 from broker.server.authority.signing.trust import sync_trusted_roots_and_notify_workers
 from broker.server.authority.signing.unlock import get_stored_ca_or_raise
@@ -296,6 +297,7 @@ def _build_next_ca_profile(
         networks=(*mesh.policy.networks, *request.networks),
     )
     permitted = apply_policy_patch(mesh.policy, extension)
+    require_additions_limited(mesh.policy, permitted)
     vault = get_stored_ca_or_raise(authority)
     issuing = parse_der_certificate(vault.issuing)
     return CAProfile(

@@ -7,6 +7,8 @@ leaves or joins again.
 
 from collections.abc import Iterable, Sequence
 
+from broker.common import public_ranges
+from broker.common.certfiles.root_limits import PRIVATE_DOMAINS
 from broker.common.errors import NameNotAllowedError, WithheldError
 from broker.common.sentences import Command, Sentence, Wording
 from broker.server.authority.names import name_registry
@@ -44,6 +46,7 @@ def require_grantable(node: NodeState, domains: Sequence[str], *, held: int = 0)
 
     Raises:
         NameNotAllowedError: A domain is outside the policy or public, or there are too many.
+        PolicyRefusedError: A domain is a public suffix.
         StandbyTooOldError: A standby could not replicate the grant.
     """
     if not domains:
@@ -54,6 +57,7 @@ def require_grantable(node: NodeState, domains: Sequence[str], *, held: int = 0)
             f"a host can have at most {DOMAINS_MAX} domains",
             hint=t"withdraw one first: {Command('certmesh host names HOST --remove-below DOMAIN')}",
         )
+    public_ranges.require_limited(domains)
     permitted = [name.removeprefix(rules.WILDCARD_PREFIX) for name in mesh.policy.names]
     for domain in domains:
         if not _is_within(domain, permitted):
@@ -62,7 +66,7 @@ def require_grantable(node: NodeState, domains: Sequence[str], *, held: int = 0)
                 hint=t"{rules.REISSUE_REMEDY} --domain {domain}",
             )
         is_subdomain = _is_within(domain.partition(".")[2], permitted)
-        if not is_subdomain and not _is_within(domain, rules.PRIVATE_DOMAINS):
+        if not is_subdomain and not _is_within(domain, PRIVATE_DOMAINS):
             raise NameNotAllowedError(
                 f"{domain} is a public domain, in which a name such as mail.{domain} may exist "
                 "outside the mesh",

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator
 import msgspec
 from msgspec.structs import replace
 
-from broker.common import errors
+from broker.common import errors, public_ranges
 from broker.common.certfiles.ca_certificate import CRL_PATH, get_crl_url
 from broker.common.display.formatting import format_date
 from broker.common.runtime.log_events import EventName
@@ -205,6 +205,14 @@ def update_from_reissued_ca(policy: Policy, old: bytes, new: bytes) -> Policy:
     return replace(widened, crl_url=crl_url)
 
 
+def require_additions_limited(old: Policy, new: Policy) -> None:
+    """Refuse a public suffix or a vast network that `new` has, and `old` did not."""
+    names = [name for name in new.names if name not in old.names]
+    if new.host_domain not in {"", old.host_domain}:
+        names.append(new.host_domain)
+    public_ranges.require_limited(names, (net for net in new.networks if net not in old.networks))
+
+
 def journal_policy_change(batch: Batch, old: Policy, new: Policy, operator: str) -> None:
     """Record the new policy, unless it equals the old one."""
     if changed := rules.list_changed_policy_fields(old, new):
@@ -251,6 +259,7 @@ def set_policy(
     mesh = node.require_active_primary_role()
     node.require_no_other_primary_possible(caller.now_ms)
     new_policy = rules.apply_policy_patch(mesh.policy, request.patch)
+    require_additions_limited(mesh.policy, new_policy)
     rules.check_within_constraints(new_policy, get_issuing_ca_constraints(authority))
     rules.check_host_domain(new_policy, mesh.domain)
     _check_allows_primary_names(authority, mesh, new_policy)

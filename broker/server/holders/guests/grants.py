@@ -3,6 +3,7 @@
 import msgspec
 from msgspec.structs import replace
 
+from broker.common import public_ranges
 from broker.common.duration import format_duration_floor
 from broker.common.errors import ConflictError, PolicyRefusedError
 from broker.server.authority.names import guest_text, shared_names
@@ -103,6 +104,7 @@ def build_new_guest(guests: GuestState, caller: Caller, params: NewGuestParams) 
         created_at=caller.now,
         follows_policy=bool(params.host_id) and not params.lifetime_s,
     )
+    public_ranges.require_limited(guest.below)
     check_names_allowed_and_unused(guests, guest, (*guest.names, *guest.below), caller.now)
     return guest
 
@@ -145,6 +147,7 @@ def update_names_and_lifetime(
         *(n for n in names if n not in before.names),
         *(d for d in below if d not in before.below),
     )
+    public_ranges.require_limited(domain for domain in below if domain not in before.below)
     if added:
         check_added_names(guests, caller, changed, added)
     sharings = shared_names.find(guests.node, changed, added, caller.now)

@@ -42,6 +42,7 @@ from broker.server.monitoring.health import (
     expiry,
     hosts,
     local_names,
+    policy_limits,
     removal,
     roles,
     service_grace,
@@ -126,6 +127,7 @@ def collect(
         warnings.extend(hosts.excuse_if_often_off(health.node, p, at.now) for p in unenforced)
         warnings.extend(url_lists.iter_problems(health, at))
         warnings.extend(root_key.iter_problems(health.authority))
+        warnings.extend(policy_limits.iter_problems(health.node))
         warnings.extend(shared_names.iter_warnings(health.node))
         clones = find_cloned_key_holders(health.failover, at.now_ms)
         warnings.extend(local_names.iter_problems(health.node, at.now, clones))

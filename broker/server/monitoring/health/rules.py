@@ -263,6 +263,7 @@ RULES: Mapping[str, ProblemRule] = {
     Code.OUTAGE_BUDGET_NOT_MET: ProblemRule(
         "warning", "holders", _OVER_BUDGET, "certmesh cert list", on_subject=True
     ),
+    Code.POLICY_TOO_WIDE: ProblemRule("warning", "mesh", AlertAfter(), "certmesh ca policy show"),
     Code.PRIMARY_RESTRICTED: ProblemRule(
         "warning", "node", AlertAfter(DAY_S), "certmesh standby list"
     ),

@@ -16,6 +16,7 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from broker.common import sentences
+from broker.common.certfiles.root_limits import PRIVATE_DOMAINS, PRIVATE_NETWORKS
 from broker.common.display.example_domain import choose_example_domain
 from broker.common.duration import format_duration_floor
 from broker.common.errors import (
@@ -50,18 +51,12 @@ NAMES_LISTED_MAX = 8
 DOMAINS_LENGTH_MAX = 2048
 """The name constraints are sent in every TLS handshake, also to devices with little memory."""
 NOTE_LENGTH_MAX = 1024
+"""The length limit of `Text`; a longer note would invalidate its journal row."""
 REISSUE_REMEDY = Sentence(
     t"see {Command('certmesh ca policy show')}; to permit it, run "
     t"{Command('certmesh ca reissue', on='the CA')}"
 )
-"""The length limit of `Text`; a longer note would invalidate its journal row."""
 WILDCARD_PREFIX = "*."
-PRIVATE_DOMAINS = (
-    *("lan", "home", "corp", "intranet", "private", "localdomain", "localhost", "test"),
-    *("fritz.box", "home.arpa", "internal", "local"),
-)
-"""Domains that local networks commonly use and in which nobody can register a name."""
-PRIVATE_NETWORKS = ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7")
 
 
 def describe_approver_warnings(policy: Policy, source: str, sans: Iterable[str]) -> str:
