@@ -9,7 +9,7 @@ import msgspec
 
 from broker.cli.context import CLIContext
 from broker.cli.terminal.prompt import ask_text
-from broker.common.errors import MeshExistsError
+from broker.common.errors import MeshExistsError, PolicyRefusedError
 from broker.common.sentences import Command
 from broker.wire.authority.root_kind import RootKind
 from broker.wire.hostname import is_dns_name, normalize_dns_name
@@ -84,12 +84,19 @@ def prompt_for_host_domain(ctx: CLIContext, domains: tuple[str, ...]) -> str:
 
 def _ask_for_domains(ctx: CLIContext, question: str, default: str) -> tuple[str, ...]:
     """Ask until the answer is valid. `no` declines, although it is also Norway's domain."""
+    from broker.common import public_ranges  # noqa: PLC0415 (loads cryptography)
+
     while True:
         words = ask_text(ctx, question, default).replace(",", " ").split()
         domains = tuple(word for word in words if word.lower() not in {NO_DOMAIN, "n", "no"})
         names = (normalize_dns_name(domain).lstrip("*.") for domain in domains)
         if all(is_dns_name(name) and name not in {"y", "yes"} for name in names):
-            return domains
+            try:
+                public_ranges.require_limited(domains)
+            except PolicyRefusedError as error:
+                ctx.screen.print_note(t"{error.detail}; {error.hint}")
+            else:
+                return domains
         ctx.screen.print_note(f"Enter a domain, or {NO_DOMAIN}.")
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from broker.common import path_checks
+from broker.common import path_checks, public_ranges
 from broker.common.clock import boottime_ms, wall_clock_s
 from broker.common.display.formatting import format_datetime
 from broker.common.errors import MeshExistsError, NameNotAllowedError
@@ -227,6 +227,7 @@ def _build_initial_policy(request: CreateMeshParams) -> Policy:
     domains = (*request.domains, host_domain) if host_domain else request.domains
     policy = rules.add_domains_and_networks(request.policy, domains, request.networks)
     policy = replace(policy, crl_url=normalize_crl_url(request.crl_url), host_domain=host_domain)
+    public_ranges.require_limited((*policy.names, policy.host_domain), policy.networks)
     rules.check_host_domain(policy, make_mesh_internal_domain(request.name))
     return policy
 
