@@ -97,7 +97,9 @@ SCRIPTS = {
     "trust install --url": "HEX=$(field pin <init.json); on_birch; example",
     **dict.fromkeys(("trust uninstall", "trust check", "ssh enable"), "example"),
     "ssh disable": "certmesh ssh enable; example",
-    "notify add": "example; certmesh notify remove $(echo $EXAMPLE | cut -d' ' -f3)",
+    # Nothing receives the tests that go to the public names.
+    "notify add": "example 3; certmesh notify remove $(echo $EXAMPLE | cut -d' ' -f3)",
+    "notify add ntfy http://192.168.1.20:9000/certmesh": "example; certmesh notify remove ntfy",
     "notify": "certmesh notify add ntfy http://192.168.1.20:9000/ --allow-http; example",
     "cert add wiki.home.arpa": "example 3; certmesh cert remove wiki.home.arpa",
     "cert add mail": "example 3",

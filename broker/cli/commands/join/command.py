@@ -116,15 +116,16 @@ def join(ctx: CLIContext, /, **options: Any) -> int:
     """Enroll this host in a mesh with an invite or TOTP code.
 
     INVITE is the `cm1:...` line printed by `certmesh invite create`, or - to read it from stdin.
-    Without an invite, use --url and a TOTP code. If this host has already joined that mesh, the
-    command succeeds without changes. With a reusable invite, the host joins under its own host name
-    or --node-name. On a terminal, offers to start the node if it has a systemd unit.
+    If you omit it, the command prompts for it. To join with a TOTP code instead, use --url. If this
+    host has already joined that mesh, the command succeeds without changes. With a reusable invite,
+    the host joins under its own host name or --node-name. On a terminal, offers to start the node
+    if it has a systemd unit.
 
     Exits with status 8 if approval is still pending; run the same command again to resume.
     """
     reject_accidental_user_node(ctx, "join INVITE")
     node = pop_node_options(options)
-    options["invite"] = _read_piped_invite(ctx, options["invite"])
+    options["invite"] = _read_piped_invite(ctx, options["invite"]) or _ask_for_invite(ctx, options)
     if (membership := _find_existing_membership(ctx, node, options)) is not None:
         _warn_if_membership_is_unverified(ctx)
         return _report_join_result(ctx, _build_already_joined_result(membership))
@@ -181,6 +182,19 @@ def _read_piped_invite(ctx: CLIContext, invite_args: tuple[str, ...]) -> tuple[s
         return invite_args
     ticket = _read_invite_from_stdin()
     return (encode_invite(ticket) if ticket else "",)
+
+
+def _ask_for_invite(ctx: CLIContext, options: Mapping[str, Any]) -> tuple[str, ...]:
+    """Prompt for the missing argument, unless this host cannot use an invite or joins by code."""
+    uses_code = options["url"] or options["totp"] or options["totp_file"]
+    if uses_code or not ctx.is_interactive:
+        return ()
+    is_member = path_checks.exists(ctx.settings_file) and path_checks.exists(ctx.paths.membership)
+    if is_member and not options["again"]:
+        return ()
+    if (ticket := _read_invite_from_stdin()) is None:
+        raise click.Abort
+    return (encode_invite(ticket),)
 
 
 def _get_own_name(node: NodeOptions) -> str:
@@ -352,6 +366,10 @@ def _build_join_params(ctx: CLIContext, options: Mapping[str, Any]) -> tuple[dic
         raise UsageError(
             t"the invite is empty; check the output of `{Command('certmesh invite create')}` for "
             t"the reason"
+        )
+    if not (options["invite"] or options["url"]):
+        prompt.require_interactive_terminal(
+            ctx, "an invite is required", "the argument INVITE, or - for standard input"
         )
     if bool(options["invite"]) == bool(options["url"]):
         raise click.UsageError("specify either an INVITE, or --url with a TOTP code")

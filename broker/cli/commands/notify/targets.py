@@ -19,6 +19,7 @@ from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.prompt import ask_secret, read_secret_from_file_or_stdin
 from broker.common import path_checks
 from broker.common.errors import CALockedError, ConflictError, MeshError, StorageError
+from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.files import write_atomic
 from broker.common.runtime.secret_file import SECRET_BYTES_MIN
 from broker.common.settings import shared
@@ -42,7 +43,7 @@ kind_argument = click.argument("kind", type=click.Choice(tuple(OPTION_KEYS)))
 
 @click.command(cls=CommandWithGlobalOptions)
 @kind_argument
-@click.argument("url")
+@click.argument("url", required=False)
 @click.option(
     "--secret-file",
     metavar="FILE",
@@ -69,23 +70,29 @@ def add(
     ctx: CLIContext,
     /,
     kind: str,
-    url: str,
+    url: str | None,
     *,
     replace: bool,
     no_test: bool,
     local: bool,
     **options: Any,
-) -> None:
+) -> int:
     """Send alerts to a chat service, a push service, a webhook or email.
 
-    A running node sends a test to a new or changed target. If the test fails, the target is kept
-    and the exit status is still 0; scripts can check with `certmesh notify test KIND`.
+    If you omit URL, the command prompts for it, which keeps a secret URL out of the shell's
+    history. A running node sends a test to a new or changed target. If the test fails, the target
+    is kept and the exit status is 3.
 
     There is one target of each kind. On a key holder, it applies to every key holder, so that
     alerts continue after a failover. Its URL and secret are encrypted in the journal. Without a
     standby, up to two other hosts get them too; see `certmesh notify reporters --help`.
     """
-    if getattr(ctx.settings.notify, kind) not in ("", url) and not replace:
+    current_url = getattr(ctx.settings.notify, kind)
+    if url is None:
+        url = ask_secret(ctx, f"URL for {kind}", "the argument URL").strip()
+    if not url:
+        raise click.UsageError(f"the URL is empty; give the address that receives {kind} alerts")
+    if current_url not in ("", url) and not replace:
         raise ConflictError(f"a different {kind} target exists", hint="add --replace to replace it")
     is_shared = shared_settings.fetch_view(ctx, local=local) is not None
     target = _build_target(ctx, kind, url, options, is_shared=is_shared)
@@ -126,6 +133,7 @@ def add(
             },
         )
     _print_test_result(ctx, target, result)
+    return Exit.OK if result is None or result.taken else Exit.ATTENTION
 
 
 def _read_target_files(

@@ -1,4 +1,4 @@
-"""`certmesh notify add` keeps options with their target, and tests it without failing scripts."""
+"""`certmesh notify add` keeps options with their target, and tests it."""
 
 from pathlib import Path
 
@@ -18,7 +18,7 @@ from tests.broker.cli.commands.sample_notifications import (
     make_notification_entry,
     make_notification_listing,
 )
-from tests.support.cli.cli_runner import Certmesh
+from tests.support.cli.cli_runner import Certmesh, run_cli_on_pseudo_terminal
 from tests.support.cli.fake_console import FakeConsole
 from tests.support.cli.real_console import running_console
 from tests.support.mesh import notification_helpers
@@ -51,7 +51,8 @@ def test_new_target_is_tested_once_and_kept_whatever_the_result(
     console.answer("POST", TEST, listing)
     console.answer("GET", LIST, listing)
     result = certmesh(*SLACK, "--json")
-    assert (result.status, result.body["test"]["taken"]) == (Exit.OK, not errors)
+    assert result.status == (Exit.ATTENTION if errors else Exit.OK)
+    assert result.body["test"]["taken"] == (not errors)
     assert ("no_service" in result.err) == bool(errors)
     again = certmesh(*SLACK, "--json").body
     assert (again["changed"], again["test"]) == (False, None)
@@ -60,9 +61,34 @@ def test_new_target_is_tested_once_and_kept_whatever_the_result(
 
 
 @pytest.mark.usefixtures("running", "member_home")
-def test_add_succeeds_if_the_node_does_not_answer(certmesh: Certmesh) -> None:
+def test_add_needs_attention_if_the_node_does_not_answer(certmesh: Certmesh) -> None:
     result = certmesh(*SLACK, "--json")
-    assert (result.status, result.body["test"]["taken"]) == (Exit.OK, False)
+    assert (result.status, result.body["test"]["taken"]) == (Exit.ATTENTION, False)
+
+
+@pytest.mark.long
+def test_missing_url_is_asked_for_and_not_shown(member_home: Paths) -> None:
+    words = ("--home", str(member_home.home), *SLACK[:-1])
+    status, shown = run_cli_on_pseudo_terminal(words, f" {SLACK[-1]} \n".encode())
+    assert (status, b"T0K3N" in shown) == (Exit.OK, False), shown
+    assert load_settings(member_home.settings).notify.slack == SLACK[-1]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("typed", [b" \n", b"hooks.example.org/T0K3N\n"])
+def test_bad_url_at_the_prompt_is_refused_and_not_shown(member_home: Paths, typed: bytes) -> None:
+    before = member_home.settings.read_text()
+    words = ("--home", str(member_home.home), *SLACK[:-1])
+    status, shown = run_cli_on_pseudo_terminal(words, typed)
+    assert status in {Exit.USAGE, Exit.SETTINGS}, shown
+    assert b"T0K3N" not in shown
+    assert member_home.settings.read_text() == before
+
+
+@pytest.mark.usefixtures("member_home")
+def test_missing_url_without_a_terminal_is_a_usage_error(certmesh: Certmesh) -> None:
+    result = certmesh(*SLACK[:-1], typed=f"{SLACK[-1]}\n")
+    assert (result.status, "no terminal" in result.err) == (Exit.USAGE, True)
 
 
 def test_options_stay_with_their_target(
