@@ -352,6 +352,8 @@ class StatusView(Reply, frozen=True, tag="status-view"):
     features: tuple[ids.Text, ...] = ()
     """Those of `ssh` and `sign-in` that the mesh is known to use."""
     root_key_note_commands: Commands = None
+    needs_alert_target: bool = False
+    """On a key holder: no key holder has an alert target, and the operator has not declined one."""
 
     marked_root_key_note = Marked("root_key_note")
 

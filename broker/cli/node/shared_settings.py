@@ -135,7 +135,7 @@ def change_locally(
     switch = feature.keys[0]
     is_shared = shared.read_file(ctx.paths.data).get(feature.name, {})
     if switch in is_shared and switch in values and values[switch] is None:
-        values = {**values, switch: ""}
+        values = {**values, switch: False if is_shared[switch] is True else ""}
     result = settings_change.change_settings(ctx, values)
     settings_change.print_settings_change_notes(ctx, result)
     if switch in is_shared and result.changed:

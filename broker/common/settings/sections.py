@@ -311,6 +311,7 @@ class NotifySettings(validation.SettingsSection, frozen=True):
     gotify_token_file: str = ""
     gotify_ca_file: str = ""
     gotify_allow_http: bool = False
+    declined: bool = False
 
     def __post_init__(self) -> None:
         if self.timeout.ms not in NOTIFY_TIMEOUT_MS:

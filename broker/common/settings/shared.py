@@ -64,6 +64,8 @@ class SharedFeature(msgspec.Struct, frozen=True):
     def is_on(self, settings: Settings) -> bool:
         if self.name == "backup":
             return settings.backup.every.ms > 0
+        if self.name == "no-alerts":
+            return False  # it provides nothing that a failover could lose
         if self.name == "notify":
             return bool(settings.notify.configured_target_names)
         return bool(get_value(settings, self.keys[0]))
@@ -100,6 +102,8 @@ FEATURES: Mapping[str, SharedFeature] = {
         SharedFeature(
             "notify", "the alert options", _NOTIFY_KEYS, (Service.NOTIFY,), is_secret=True
         ),
+        # Not a key of "notify": that is secret, so a locked CA could not change it.
+        SharedFeature("no-alerts", "the alert reminder", ("notify.declined",), (Service.NOTIFY,)),
         *map(_describe_target, OPTION_KEYS),
     )
 }

@@ -31,8 +31,8 @@ def share(ctx: CLIContext, *, names: tuple[str, ...]) -> None:
 
     Moves the settings for ACME, the dashboard, the trust page, alerts and the backup schedule from
     certmesh.toml to the mesh. Other key holders may then open ports. FEATURE limits that to acme,
-    dashboard, trust-page, backup, notify (the options for all alerts) or a kind of alert target,
-    such as webhook.
+    dashboard, trust-page, backup, notify (the options for all alerts), no-alerts or a kind of alert
+    target, such as webhook.
     """
     holders = _require_running_key_holder(ctx)
     changes: list[FeatureChange] = []

@@ -3,6 +3,7 @@
 import click
 
 from broker.cli.commands.notify import reporters as notify_reporters
+from broker.cli.commands.notify.decline import decline
 from broker.cli.commands.notify.delivery import send_test_notification
 from broker.cli.commands.notify.targets import add, remove
 from broker.cli.context import CLIContext
@@ -18,7 +19,7 @@ from broker.wire.monitoring.notifications import NotificationsView
 from broker.wire.monitoring.reporters import LENT_PREFIX
 
 
-@click.group(cls=CommandGroup, commands=(add, remove, notify_reporters.reporters))
+@click.group(cls=CommandGroup, commands=(add, remove, decline, notify_reporters.reporters))
 def notify() -> None:
     """Set up, list and test alerts."""
 

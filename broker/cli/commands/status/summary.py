@@ -260,6 +260,9 @@ def _print_survival(ctx: CLIContext, view: StatusView, *, is_healthy: bool) -> N
             screen.print_wrapped(f"{'':<{MARGIN}}do: ", outlook.action.marked_text)
     if copies := backup_copies.summarize(view):
         screen.print_wrapped("", copies)
+    if view.needs_alert_target:
+        command = Command("certmesh notify --help")
+        screen.print_wrapped("", t"Nobody would be alerted. To add a target or decline: {command}")
     if view.lent_targets:
         kinds = ", ".join(view.lent_targets)
         screen.print_wrapped(

@@ -69,6 +69,19 @@ def iter_alert_warnings(sharing: SharingState, now_ms: Millis) -> Iterator[Probl
             )
 
 
+def needs_alert_target(sharing: SharingState) -> bool:
+    """Return whether no key holder has an alert target, and the operator has not declined one."""
+    notify = sharing.settings.notify
+    if not apply.is_key_holder(sharing) or notify.declined or notify.configured_target_names:
+        return False
+    if sharing.sealed & OPTION_KEYS.keys():  # there is one, which this node cannot decrypt now
+        return False
+    claims = sharing.failover.role_reports
+    others = claims.keys() & sharing.node.get_other_key_holder_endpoints().keys()
+    reports = [report for host in others for report in claims[host].features or ()]
+    return not any(report.is_on for report in _filter_targets(reports))
+
+
 def _filter_targets(reports: Reports) -> Iterator[FeatureReport]:
     return (report for report in reports if report.feature in OPTION_KEYS)
 

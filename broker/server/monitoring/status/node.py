@@ -26,7 +26,11 @@ from broker.server.holders.roster.member_views import MemberSummaryBuilder, buil
 from broker.server.holders.ssh.health import is_ssh_in_use
 from broker.server.monitoring.health import findings, hosts, verdict
 from broker.server.monitoring.health.outage import get_own_survival_time
-from broker.server.monitoring.shared_settings import feature_reports, lent_targets
+from broker.server.monitoring.shared_settings import (
+    feature_reports,
+    lent_targets,
+    standby_differences,
+)
 from broker.server.monitoring.status import takeover
 from broker.server.monitoring.status.state import StatusState
 from broker.server.monitoring.status.unreadable_ledger_status import build_status_without_ledger
@@ -196,6 +200,8 @@ def _build_status_view(
         and primary.host not in status.node.deployments.held_by,
         older_key_holders=host_releases.list_key_holders_before(status.node, "0.6.0"),
         features=tuple(name for name, is_on in features.items() if is_on),
+        needs_alert_target=mesh is not None
+        and standby_differences.needs_alert_target(status.sharing),
     )
 
 

@@ -28,6 +28,7 @@ def real_mesh(make_mesh):
     """A mesh with a standby, in which cedar's server has not loaded its renewed certificate."""
     mesh = make_mesh("birch", "cedar")
     mesh.nominate_standby("birch")
+    mesh["birch"].broker.paths.settings.touch()  # it applies shared settings on top of this file
     wiki = DeploymentReport("wiki", "served", not_after=wall_clock_s() + 30 * DAY_S)
     git = DeploymentReport(
         "git",
@@ -51,6 +52,7 @@ def test_readme_shows_a_stale_service_and_a_standby_as_status_does(certmesh, mon
     monkeypatch.setenv("COLUMNS", "100")
     certmesh("cert", "grant", "wiki@atlas", "--name", "wiki.local")
     certmesh("cert", "grant", "git@cedar", "--name", "git.local")
+    certmesh("notify", "decline")
     steps = parse_documented_commands(README.read_text(encoding="utf-8"))
     (sample,) = (step for step in steps if step.line == "sudo certmesh status")
     # Under the package, hints begin with sudo.

@@ -346,6 +346,38 @@ def test_standby_added_after_a_rollover_can_decrypt(mesh: RolloverMesh) -> None:
     assert [get_secrets(node) for node in mesh.nodes.values()] == [[SECRET]] * 3
 
 
+def list_reminded_hosts(mesh: InProcessMesh) -> list[str]:
+    mesh.run(6_000)
+    views = {h: n.ask(Service.CONSOLE, GetStatus(), StatusView) for h, n in mesh.nodes.items()}
+    return sorted(host for host, view in views.items() if view.needs_alert_target)
+
+
+def test_key_holders_remind_of_alerts_while_none_has_a_target(mesh: InProcessMesh) -> None:
+    assert list_reminded_hosts(mesh) == ["atlas", "borea"]
+    set_own_settings(mesh["atlas"], f'[notify]\nwebhook = "{URL}"\n')
+    assert list_reminded_hosts(mesh) == []
+    set_own_settings(mesh["atlas"], "")
+    assert list_reminded_hosts(mesh) == ["atlas", "borea"]
+    share(mesh["atlas"], WEBHOOK)
+    assert list_reminded_hosts(mesh) == []
+
+
+def test_declining_alerts_reaches_the_standby_and_survives_a_restore(mesh: InProcessMesh) -> None:
+    share(mesh["atlas"], FeatureChange("no-alerts", {"notify.declined": True}))
+    assert list_reminded_hosts(mesh) == []
+    # A standby of an earlier release ignores the feature, and reports nothing about it.
+    reports = feature_reports.report_features(mesh["atlas"].broker.subsystems.sharing, 0)
+    gaps = standby_differences.compare("atlas", reports, "borea", ())
+    assert "no-alerts" not in {gap.feature for gap in gaps}
+    file = backup_helpers.take_backup(mesh["atlas"].broker)
+    mesh["borea"].down = True
+    kit = mesh["atlas"].broker.creation.recovery
+    node = backup_helpers.restore_node_from_backup(mesh, file, kit)
+    write_own_settings(node)
+    node.tick()
+    assert not node.ask(Service.CONSOLE, GetStatus(), StatusView).needs_alert_target
+
+
 def test_restored_node_has_them(mesh: InProcessMesh) -> None:
     share(mesh["atlas"], ACME, WEBHOOK)
     file = backup_helpers.take_backup(mesh["atlas"].broker)
