@@ -61,15 +61,29 @@ def choose_root_kind(options: Mapping[str, object]) -> RootKind | None:
     return kinds[0] if kinds else None
 
 
-def prompt_for_domains(ctx: CLIContext, defaults: tuple[str, ...]) -> tuple[str, ...]:
-    """Ask which domains to permit besides `defaults`. Return () if there is no terminal."""
+def prompt_for_domains(
+    ctx: CLIContext, defaults: tuple[str, ...], options: CAOptions
+) -> tuple[str, ...]:
+    """Ask which domains to permit besides `defaults` and those in `options`.
+
+    After some were given, it asks only if the user's own domain may be missing from a limited
+    root. Return () if there is no terminal.
+    """
+    from broker.common.certfiles import root_limits  # noqa: PLC0415 (loads cryptography)
+
     if not ctx.is_interactive or ctx.yes:
         return ()
-    ctx.screen.print_note(f"The CA may sign names under {', '.join(defaults)}.")
-    ctx.screen.print_note(
-        "If you will use a domain that you own, enter it now: adding it later takes a new root."
-    )
-    return _ask_for_domains(ctx, "Other domains, such as lan or home.example.com", NO_DOMAIN)
+    values = filter(None, (*options.domains, options.host_domain))
+    given = [normalize_dns_name(domain).lstrip("*.") for domain in values]
+    is_limited = options.root_kind != "unlimited"
+    if given and (ctx.json or not is_limited or root_limits.list_public(given)):
+        return ()
+    names = dict.fromkeys((*defaults, *(f"*.{domain}" for domain in given)))
+    ctx.screen.print_note(f"The CA may sign names under {', '.join(names)}.")
+    if is_limited:
+        ctx.screen.print_note("If you own a domain, add it now: later, that takes a new root.")
+    examples = "home.example.com" if given else "lan or home.example.com"
+    return _ask_for_domains(ctx, f"Other domains, such as {examples}", NO_DOMAIN)
 
 
 def prompt_for_host_domain(ctx: CLIContext, domains: tuple[str, ...]) -> str:

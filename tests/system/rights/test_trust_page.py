@@ -52,9 +52,9 @@ from workers.shared.trust_page.content import TrustPageContent, TrustPageInputs
 ANY_PORT = "127.0.0.1:0"
 
 
-def create_ca(generation: int = 1) -> CreatedAuthority:
+def create_ca(generation: int = 1, **changes) -> CreatedAuthority:
     profile = CAProfile("ab" * 16, "home", ("*.lan",), ("10.0.0.0/8",), 900, 900, generation)
-    return create_authority(profile, now=wall_clock_s(), serials=(1, 2))
+    return create_authority(replace(profile, **changes), now=wall_clock_s(), serials=(1, 2))
 
 
 def sign_crl(ca: CreatedAuthority, number: int) -> bytes:
@@ -309,16 +309,15 @@ def read_listed_names(page: str, element_id: str) -> list[str] | None:
 
 def test_trust_page_lists_the_name_constraints_of_the_root_and_intermediate() -> None:
     ca = create_ca()
-    root_extensions = x509.load_der_x509_certificate(ca.root).extensions
-    assert x509.NameConstraints.oid not in {extension.oid for extension in root_extensions}
     page = render_page(ca)
     assert read_listed_names(page, "issued-for") == ["*.lan", "10.0.0.0/8"]
+    assert {"*.lan", "*.corp", "100.64.0.0/10"} < set(read_listed_names(page, "root-constrained"))
+    assert read_listed_names(page, "root-unconstrained") is None
+
+    unlimited = create_ca(root_kind="unlimited")
+    page = render_page(replace(ca, root=unlimited.root))
     assert read_listed_names(page, "root-unconstrained") == []
     assert read_listed_names(page, "root-constrained") is None
-
-    page = render_page(replace(ca, root=ca.issuing))  # any certificate with constraints
-    assert read_listed_names(page, "root-constrained") == ["*.lan", "10.0.0.0/8"]
-    assert read_listed_names(page, "root-unconstrained") is None
 
 
 def test_page_escapes_names_and_never_echoes_request_headers(site: Site) -> None:

@@ -160,6 +160,8 @@ NODE_NAME_VARIABLE = "CERTMESH_NODE_NAME"
 def init(ctx: CLIContext, /, **options: Any) -> int:
     """Create a new mesh with this host as its CA.
 
+    The root is limited to private domains and networks, and those that you add here.
+
     On a terminal, prompts for NAME and the domains if they are not given; all have defaults.
     Without --profile, it then makes a mesh that hosts join by invite only, and offers to start the
     node if it has a systemd unit. The secrets are shown only once. A failed attempt is rolled back.
@@ -197,9 +199,8 @@ def init(ctx: CLIContext, /, **options: Any) -> int:
         node.requested_settings(),
         build_default_node_settings(host),
     )
-    asks_for_names = expects_questions and not ca_options.host_domain
     try:
-        if asks_for_names:
+        if expects_questions:
             ca_options = _prompt_for_names(ctx, home, ca_options)
         will_start = is_guided and start_offer.ask(ctx)
         created = _create_mesh(home, name, ca_passphrase, profile, external_root, ca_options)
@@ -357,8 +358,9 @@ def _try_write_recovery_kit(ctx: CLIContext, kit: Path, created: CreateMeshResul
 
 
 def _prompt_for_names(ctx: CLIContext, home: NodeHome, ca_options: CAOptions) -> CAOptions:
-    domains = ca_options.domains or prompt_for_domains(ctx, home.settings.policy.names)
-    host_domain = prompt_for_host_domain(ctx, domains)
+    added = prompt_for_domains(ctx, home.settings.policy.names, ca_options)
+    domains = (*ca_options.domains, *added)
+    host_domain = ca_options.host_domain or prompt_for_host_domain(ctx, domains)
     return msgspec.structs.replace(ca_options, domains=domains, host_domain=host_domain)
 
 

@@ -37,7 +37,8 @@ def test_init_adds_domain_and_network_options_to_the_default_name_constraints(
     root, issuing = load_ca_certificates(home)
     assert {"internal", "lan", "10.0.0.0/8", "100.64.0.0/10"} < {*list_permitted_subtrees(issuing)}
     assert not has_critical_name_constraints(issuing)
-    assert (list_permitted_subtrees(root), get_crl_url(issuing)) == ((), "")
+    assert "xn--bro-hoa.example" in list_permitted_subtrees(root)
+    assert get_crl_url(issuing) == ""
 
     assert certmesh("init", "home", *options, *LOCAL).status == Exit.OK
     other = certmesh("init", "home", *options, "--domain", "fritz.box", *LOCAL)
