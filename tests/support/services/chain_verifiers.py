@@ -65,10 +65,13 @@ public class Verify {
 """
 MBED_TLS_SOURCE = r"""
 #include <stdio.h>
-#include <mbedtls/ctr_drbg.h>
-#include <mbedtls/entropy.h>
 #include <mbedtls/net_sockets.h>
 #include <mbedtls/ssl.h>
+#include <mbedtls/version.h>
+#if MBEDTLS_VERSION_MAJOR < 4
+#include <mbedtls/ctr_drbg.h>
+#include <mbedtls/entropy.h>
+#endif
 
 /* The mesh under test runs on a fake clock. */
 static int ignore_dates(void *context, mbedtls_x509_crt *crt, int depth, uint32_t *flags) {
@@ -82,12 +85,16 @@ int main(int argc, char **argv) {
     mbedtls_ssl_context ssl; mbedtls_ssl_init(&ssl);
     mbedtls_ssl_config conf; mbedtls_ssl_config_init(&conf);
     mbedtls_x509_crt root; mbedtls_x509_crt_init(&root);
+#if MBEDTLS_VERSION_MAJOR < 4
     mbedtls_entropy_context entropy; mbedtls_entropy_init(&entropy);
     mbedtls_ctr_drbg_context rng; mbedtls_ctr_drbg_init(&rng);
     mbedtls_ctr_drbg_seed(&rng, mbedtls_entropy_func, &entropy, NULL, 0);
+    mbedtls_ssl_conf_rng(&conf, mbedtls_ctr_drbg_random, &rng);
+#else
+    psa_crypto_init();
+#endif
     mbedtls_ssl_config_defaults(
         &conf, MBEDTLS_SSL_IS_CLIENT, MBEDTLS_SSL_TRANSPORT_STREAM, MBEDTLS_SSL_PRESET_DEFAULT);
-    mbedtls_ssl_conf_rng(&conf, mbedtls_ctr_drbg_random, &rng);
     mbedtls_ssl_conf_ca_chain(&conf, &root, NULL);
     mbedtls_ssl_conf_authmode(&conf, MBEDTLS_SSL_VERIFY_REQUIRED);
     mbedtls_ssl_conf_verify(&conf, ignore_dates, NULL);
@@ -166,21 +173,25 @@ class ChainVerifier:
             line = "certtool --verify --load-ca-certificate root.pem --infile served.pem"
         else:
             crls = "-crl_download -crl_check" if download_crls else ""
-            line = f"openssl verify -purpose sslserver {crls} -CAfile root.pem -untrusted sent.pem"
-            line += " 0.pem"
+            line = f"openssl verify -purpose sslserver {crls} -CAfile root.pem"
+            line += " -untrusted sent.pem 0.pem" if length > 1 else " 0.pem"
         program, *arguments = line.split()
         return [find_program_or_skip_test(program), *arguments]
 
 
-def compile_mbed_tls_client(workdir: Path) -> Path:
+def compile_mbed_tls_client(workdir: Path, installed_in: Path | None = None) -> Path:
     """Compile the Mbed TLS client, or skip the test if the library is not installed."""
-    prefixes = (DOWNLOAD_DIR / "usr", Path("/usr"))
+    prefixes = (installed_in,) if installed_in else (DOWNLOAD_DIR / "usr", Path("/usr"))
     prefix = next((path for path in prefixes if (path / "include/mbedtls/ssl.h").exists()), None)
     if prefix is None:
         pytest.skip("libmbedtls-dev is not installed (try make services)")
     (workdir / "client.c").write_text(MBED_TLS_SOURCE)
     command = [find_program_or_skip_test("cc"), "client.c", "-o", "client", f"-I{prefix}/include"]
     command += [f"-L{directory}" for directory in prefix.glob("lib/*-linux-gnu")]
-    command += [f"-l:libmbed{name}.a" for name in ("tls", "x509", "crypto")]
+    if installed_in:
+        command += [f"-L{prefix}/lib", f"-Wl,--disable-new-dtags,-rpath,{prefix}/lib"]
+        command += ["-lmbedtls", "-lmbedx509", "-ltfpsacrypto"]
+    else:
+        command += [f"-l:libmbed{name}.a" for name in ("tls", "x509", "crypto")]
     subprocess.run(command, cwd=workdir, check=True, timeout=BUILD_TIMEOUT_S)
     return workdir / "client"

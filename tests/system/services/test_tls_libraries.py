@@ -110,7 +110,7 @@ def test_root_name_constraints_override_a_wider_intermediate_in_all_libraries_bu
     verifier: ChainVerifier,
 ) -> None:
     """The expected results match the list of TLS clients in docs/reference/security.md."""
-    ca = create_test_ca(replace(make_ca_profile(), constrain_root=True), now=wall_clock_s())
+    ca = create_test_ca(replace(make_ca_profile(), root_kind="policy"), now=wall_clock_s())
     inside, lan = (sign_without_lint(ca, x509.DNSName(name)) for name in (NAME, "web.lan"))
     wider = add_lan_to_intermediate(ca)
 

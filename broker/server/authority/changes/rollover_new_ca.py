@@ -47,6 +47,7 @@ class NextCAParams(RedactedRepr, msgspec.Struct, frozen=True):
             `rules.pki.external_root`.
         without_kit: Whether to proceed if the passphrase does not open this node's own root key.
         shares_root_key: Whether every key holder gets the new root key.
+        domain: A domain that the current root and any external root permit.
     """
 
     vault: StoredCA
@@ -60,6 +61,7 @@ class NextCAParams(RedactedRepr, msgspec.Struct, frozen=True):
     keeps_name: bool = False
     without_kit: bool = False
     shares_root_key: bool = False
+    domain: str = ""
 
 
 class NextCAResult(msgspec.Struct, frozen=True):
@@ -135,7 +137,9 @@ def create_next_ca(
     serial = make_serial_from_random_bytes(random_bytes(SERIAL_BYTES))
     crl_url = params.profile.crl_url
     cross = (
-        cross_sign.cross_sign_root(created.root, vault.root, old_key, serial, crl_url)
+        cross_sign.cross_sign_root(
+            created.root, vault.root, old_key, serial, crl_url, domain=params.domain
+        )
         if old_key
         else b""
     )

@@ -12,12 +12,16 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, load_der_private_key
 
-from broker.common.certfiles.ca_certificate import build_crl_distribution_point
+from broker.common.certfiles.ca_certificate import (
+    build_crl_distribution_point,
+    get_name_constraints,
+)
 from broker.common.certfiles.pem import split_concatenated_der
 from broker.common.certfiles.x509_fields import load_third_party_certificate
 from broker.server.rules.pki.authority import build_ca_key_usage
 from broker.server.rules.pki.chain import get_subject_key_identifier, parse_der_certificate
 
+CROSS_LABEL = "certmesh-root"
 PATH_LENGTH_MIN = 2
 """Two CAs lie between the old root and a leaf: the next root and its issuing CA."""
 
@@ -63,12 +67,19 @@ def find_earliest_not_after(der: bytes) -> int:
 
 
 def cross_sign_root(
-    next_root: bytes, root: bytes, root_key: bytes, serial: int, crl_url: str = ""
+    next_root: bytes,
+    root: bytes,
+    root_key: bytes,
+    serial: int,
+    crl_url: str = "",
+    *,
+    domain: str = "",
 ) -> bytes:
     """Cross-sign `next_root` with the old root and return the certificate as DER.
 
     `root` is the old root's certificate and `root_key` its PKCS #8 key. With `crl_url`, the result
-    names the old root's CRL, for clients that check every certificate below their root.
+    names the old root's CRL, for clients that check every certificate below their root. `domain`
+    is one that the old root and every CA above it permit.
 
     Raises:
         ValueError: The key does not match the old root.
@@ -97,6 +108,10 @@ def cross_sign_root(
     for extension in subject.extensions:
         if isinstance(extension.value, x509.NameConstraints | x509.ExtendedKeyUsage):
             builder = builder.add_extension(extension.value, critical=extension.critical)
+    if domain and get_name_constraints(issuer) is not None:
+        # Without a DNS name, wolfSSL 5.5 checks the common name against the old root's domains.
+        name = x509.DNSName(f"{CROSS_LABEL}.{domain}")
+        builder = builder.add_extension(x509.SubjectAlternativeName([name]), critical=False)
     if crl_url:
         point = build_crl_distribution_point(crl_url, root_id)
         builder = builder.add_extension(point, critical=False)
