@@ -79,16 +79,15 @@ NODE_NAME_VARIABLE = "CERTMESH_NODE_NAME"
 @click.option(
     "--profile",
     type=click.Choice([*PROFILES, *PROFILE_ALIASES]),
-    help="just-me (solo): hosts join with a TOTP code. my-team (team; the default for scripts, "
-    "--yes and --json): a named operator must also approve each join. my-organization (org): "
-    "enrollment is closed and the CA is locked after each boot. The next four options override "
-    "the profile.",
+    help="just-me (solo): one administrator. my-team (team; the default for scripts, --yes and "
+    "--json): decisions need an operator's name. my-organization (org): the CA is also locked "
+    "after each boot. Hosts join by invite in all three.",
 )
 @click.option(
     "--open-enrollment/--closed",
     "enrollment_open",
     default=None,
-    help="Whether hosts can enroll with a TOTP code.",
+    help="Whether hosts can also enroll with a TOTP code (default: only by invite).",
 )
 @click.option(
     "--approval/--no-approval", default=None, help="Whether each TOTP enrollment requires approval."
@@ -163,7 +162,7 @@ def init(ctx: CLIContext, /, **options: Any) -> int:
     The root is limited to private domains and networks, and those that you add here.
 
     On a terminal, prompts for NAME and the domains if they are not given; all have defaults.
-    Without --profile, it then makes a mesh that hosts join by invite only, and offers to start the
+    Without --profile, it then makes a mesh for one administrator, and offers to start the
     node if it has a systemd unit. The secrets are shown only once. A failed attempt is rolled back.
 
     Exit status: 0 created or already exists, 3 created but the recovery kit could not be written
@@ -232,7 +231,8 @@ def init(ctx: CLIContext, /, **options: Any) -> int:
         generated_passphrase=generated_passphrase,
         sign=sign,
         root_kind=ca_options.root_kind or "private",
-        shows_profile=_shows_profile(options, profile, is_guided=is_guided),
+        shows_profile=not is_guided or profile.enrollment_open,
+        shows_totp_key=profile.enrollment_open or options["qr"],
         will_start=will_start,
     ).print(ctx)
     status = _report_kit_file(ctx, kit, is_written=has_kit_file)
@@ -246,10 +246,6 @@ def _is_read_by_person(ctx: CLIContext) -> bool:
 def _is_guided(ctx: CLIContext, options: dict[str, Any]) -> bool:
     """Return whether a person runs this, and has left the choice of a profile to us."""
     return _is_read_by_person(ctx) and not options["profile"]
-
-
-def _shows_profile(options: dict[str, Any], profile: ProfileDefaults, *, is_guided: bool) -> bool:
-    return not is_guided or profile.enrollment_open or options["qr"]
 
 
 def _choose_passphrase(source: str | None) -> tuple[str, str]:
@@ -366,7 +362,8 @@ def _prompt_for_names(ctx: CLIContext, home: NodeHome, ca_options: CAOptions) ->
 
 def _choose_profile(options: dict[str, Any], *, is_guided: bool) -> ProfileDefaults:
     named = profiles.get_profile(options["profile"] or profiles.DEFAULT_PROFILE)
-    return profiles.apply_profile_overrides(profiles.INVITE_ONLY if is_guided else named, options)
+    profile = profiles.GUIDED_PROFILE if is_guided else named
+    return profiles.apply_profile_overrides(profile, options)
 
 
 def _load_external_root(ctx: CLIContext, options: dict[str, Any]) -> ExternalRoot:

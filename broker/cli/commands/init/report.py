@@ -37,6 +37,7 @@ class NewMesh(msgspec.Struct, frozen=True):
     sign: tuple[str, str] | None
     root_kind: RootKind
     shows_profile: bool
+    shows_totp_key: bool
     will_start: bool
 
     def print(self, ctx: CLIContext) -> None:
@@ -124,7 +125,7 @@ class NewMesh(msgspec.Struct, frozen=True):
             yield "root", f"unlimited: {ROOT_RISK}"
 
     def _iter_secret_rows(self) -> Rows:
-        if self.shows_profile:
+        if self.shows_totp_key:
             yield "TOTP key", group_digits(self.created.totp_key.replace(" ", ""))
             yield "", "optional: lets hosts join with a code from an authenticator app"
         if self.generated_passphrase:

@@ -26,5 +26,5 @@ def test_init_ends_with_its_secrets(home: Path, profile: str, options: tuple[str
     lower_half = "\n".join(lines[-12:])
     assert parse_recovery_secret(lower_half)
     assert re.search(r"^passphrase +\w+", lower_half, re.MULTILINE)
-    assert "TOTP key" in lower_half
+    assert ("TOTP key" in lower_half) == bool(options)
     assert ("█" in result.output) == bool(options)
