@@ -10,6 +10,7 @@ from typing import BinaryIO, Protocol
 import click
 
 from broker.cli.terminal import user_input
+from broker.common import kit_text
 from broker.common.display.formatting import escape_for_terminal
 from broker.common.errors import FileRejectedError
 from broker.common.text import (
@@ -21,9 +22,8 @@ from broker.common.text import (
 )
 
 SECRET_BYTES_MAX = 1024
-KIT_BYTES_MAX = 32_768
+KIT_BYTES_MAX = kit_text.TEXT_LENGTH_MAX
 FILE_PREFIX = "file:"
-KIT_CHARACTERS = 56
 KIT_PROMPTS_MAX = 6
 PASTE_PAUSE_S = 0.2
 """Lines that arrive within this time of each other belong to one paste."""
@@ -128,8 +128,11 @@ def read_totp_code(prompts: PromptOptions, source: str | None, question: str, fl
 def read_recovery_kit(prompts: PromptOptions, source: str | None) -> str:
     """Read the recovery kit from a file or stdin, or prompt for its secret.
 
+    Return only the kit, without any other notes that it is kept in.
+
     Raises:
         click.UsageError: The input is unreadable, empty or too long, or there is no terminal.
+        BadPassphraseError: The input does not have exactly one valid kit.
     """
     if not source:
         require_interactive_terminal(prompts, "the recovery kit is required", "--kit-file")
@@ -139,12 +142,22 @@ def read_recovery_kit(prompts: PromptOptions, source: str | None) -> str:
         if file.isatty():
             kit = _ask_recovery_kit(file)
         else:
-            kit = decode_text(user_input.read_to_end(file, name, KIT_BYTES_MAX))
+            kit = _decode_notes(user_input.read_to_end(file, name, KIT_BYTES_MAX))
             if source != user_input.STDIN:
                 user_input.warn_if_not_private(file, name)
     if not normalize_text(kit):
         raise click.UsageError(f"{name} is empty")
-    return kit
+    return kit_text.parse(kit).format()
+
+
+def _decode_notes(raw: bytes) -> str:
+    """A kit is ASCII, so a legacy encoding of the text around it does no harm."""
+    try:
+        return decode_text(raw)
+    except EncodingError:
+        if b"\0" in raw:
+            raise
+        return raw.decode("ascii", errors="replace")
 
 
 @contextmanager
@@ -174,7 +187,7 @@ def _ask_recovery_kit(terminal: BinaryIO) -> str:
         if not pasted:
             raise click.Abort
         text += decode_text(pasted)
-        if sum(map(str.isalnum, text)) >= KIT_CHARACTERS:
+        if sum(map(str.isalnum, text)) >= kit_text.KIT_CHARACTERS:
             break
     termios.tcflush(terminal, termios.TCIFLUSH)  # keep an unfinished line from the shell
     return text

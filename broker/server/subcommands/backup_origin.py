@@ -6,11 +6,12 @@ can encrypt another CA, with settings of their choice, for the same kit.
 
 from contextlib import suppress
 
+from broker.common import kit_text
 from broker.common.errors import BackupRejectedError
 from broker.common.sentences import Command
 from broker.server.authority.keys.vault import StoredCA
 from broker.server.ledger.ledger import Ledger
-from broker.server.rules.pki import chain, recovery_kit, seal_format
+from broker.server.rules.pki import chain, seal_format
 from broker.server.rules.pki.authority import compute_sha256_fingerprint
 from broker.wire.cluster.backup import BackupOrigin, RestoreParams
 from broker.wire.codec import decode_journal_record
@@ -23,9 +24,10 @@ def verify(ledger: Ledger, vault: StoredCA, slot_id: str, params: RestoreParams)
     Raises:
         BackupRejectedError: The CA neither has an expected fingerprint nor succeeds one that has.
     """
-    if _was_made_with_secret(vault.sealed, slot_id, recovery_kit.parse_recovery_secret(params.kit)):
+    kit = kit_text.parse(params.kit)
+    if _was_made_with_secret(vault.sealed, slot_id, kit.secret):
         return "secret"
-    pins = {params.pin, recovery_kit.find_pin(params.kit)} - {""}
+    pins = {params.pin, kit.pin} - {""}
     if not pins:
         return "unknown"
     claimed = set(pins)

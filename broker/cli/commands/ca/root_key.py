@@ -35,8 +35,8 @@ kit_option = click.option(
 
 
 def read_kit(ctx: CLIContext, source: str | None) -> str:
-    """Read the part of a recovery kit that can contain the secret, or prompt for the secret."""
-    return prompt.read_recovery_kit(ctx, source)[: wire.KIT_LENGTH_MAX]
+    """Read a recovery kit, or prompt for its secret."""
+    return prompt.read_recovery_kit(ctx, source)
 
 
 def read_passphrase(ctx: CLIContext, source: str | None) -> str:

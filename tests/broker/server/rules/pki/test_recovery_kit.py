@@ -77,3 +77,44 @@ def test_recovery_secret_is_extracted_from_quoted_mail(prefix: str) -> None:
     text = format_recovery_secret(SECRET).replace("-", " ")
     mail = "".join(f"{prefix}{line}\n" for line in ("secret", text[:34], text[35:]))
     assert parse_recovery_secret(mail) == SECRET
+
+
+KEPT = bytes(range(100, 132))
+GROUPS = format_recovery_secret(KEPT).split("-")
+FIRST = " ".join(GROUPS[:7])
+SECOND = " ".join(GROUPS[7:])
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        f"my kit\n{FIRST} {SECOND}".replace("O", "0"),
+        "\N{EN DASH}".join(GROUPS),
+        ", ".join(GROUPS),
+        f"| {FIRST} |\n| {SECOND} |",
+        f"1. _{FIRST}_\n2. _{SECOND}_",
+        f"<p>{FIRST}<br>{SECOND}</p>",
+        f"kit={''.join(GROUPS)};",
+        f"wrapped by a mailer: {FIRST[:12]}\n{FIRST[12:]} {SECOND}",
+        "this line goes with some more text\n" * 500 + f"{FIRST}\n{SECOND}",
+        f"{FIRST} {SECOND}\nand once more\n{FIRST} {SECOND}",
+    ],
+    ids=lambda text: text[:12],
+)
+def test_secret_is_found_as_people_keep_it(text: str) -> None:
+    assert parse_recovery_secret(text) == KEPT
+
+
+def test_typo_inside_notes_is_reported_as_typo() -> None:
+    with pytest.raises(BadPassphraseError, match="typo"):
+        parse_recovery_secret(f"my kit: | {FIRST} |\n| {SECOND[:-1]}9 |")
+
+
+def test_page_without_its_secret_is_no_typo() -> None:
+    with pytest.raises(BadPassphraseError, match="fourteen groups"):
+        parse_recovery_secret(f"sha256 {'ab2c ' * 16}\nsecret\n")
+
+
+def test_two_kits_are_refused_with_their_lines() -> None:
+    with pytest.raises(BadPassphraseError, match="lines 2, 4"):
+        parse_recovery_secret(f"old\n{format_recovery_secret(SECRET)}\nnew\n{FIRST}\n{SECOND}")
