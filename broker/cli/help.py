@@ -118,7 +118,7 @@ EXAMPLES: Mapping[str, Sequence[str]] = {
     "hook test": ("hook test nginx",),
     "hook log": ("hook log", "hook log nginx --full"),
     "ssh enable": ("ssh enable", "ssh enable --allow root=admins"),
-    "ssh disable": ("ssh disable", "ssh disable --keep-revoked"),
+    "ssh disable": ("ssh disable", "ssh disable --readmit-revoked"),
     "ssh list": ("ssh list",),
     "ssh sign": ("ssh sign anna id_ed25519.pub --role admins",),
     "ssh revoke": ("ssh revoke anna",),

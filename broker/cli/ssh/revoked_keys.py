@@ -37,7 +37,7 @@ def keep(keys: tuple[str, ...]) -> bool:
 
 def describe_kept() -> str:
     return (
-        "sshd keeps refusing the keys revoked so far; to end that, delete "
-        f"{openssh.SERVER_DROP_IN} and reload sshd; until then, deleting {openssh.KEPT_KRL} would "
-        "lock out every key"
+        "sshd keeps refusing the keys revoked so far; to end that, add --readmit-revoked, or "
+        f"delete {openssh.SERVER_DROP_IN} and reload sshd; until then, deleting "
+        f"{openssh.KEPT_KRL} would lock out every key"
     )

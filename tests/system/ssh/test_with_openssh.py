@@ -210,7 +210,7 @@ def test_ssh_enable_names_settings_and_roles_that_keep_someone_out(net: SSHLab) 
 
 def test_host_moves_from_another_ssh_ca_without_a_failed_login(net: SSHLab) -> None:
     atlas, cedar, keys = net["atlas"], net["cedar"], net.keys
-    cedar.certmesh("ssh", "disable", "--yes")
+    cedar.certmesh("ssh", "disable", "--readmit-revoked", "--yes")
     for name in ("former-ca", "veteran", "fired"):
         make_key(keys / name)
     former_ca, known = (keys / "former-ca.pub").read_text().strip(), keys / "known-former"
@@ -291,7 +291,7 @@ def test_plain_ssh_keys_still_work_if_ssh_enable_or_disable_is_killed_at_any_ste
         assert done.returncode in {0, -signal.SIGKILL, 128 + signal.SIGKILL}, done.stderr
         return done.returncode
 
-    assert run(check, "--yes", "ssh", "disable") == 0
+    assert run(check, "--yes", "ssh", "disable", "--readmit-revoked") == 0
     assert net.sh("cedar", "find /etc/ssh -type f -path '*certmesh*'") == f"{openssh.USER_KRL}\n"
     net.sh("cedar", f"{RELOAD}; {WAIT_FOR_SSHD}; rm -r {openssh.CERTMESH_DIR}")
     assert run(check, "ssh", "enable", *ALLOW) == 0

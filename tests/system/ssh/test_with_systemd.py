@@ -182,8 +182,8 @@ def boot_primary(directory: Path) -> Iterator[SystemdContainer]:
 @pytest.fixture
 def disabled_afterward(machine: SystemdContainer) -> Iterator[SystemdContainer]:
     yield machine
-    if machine.path_exists(str(openssh.SETUP_FILE)):
-        machine.run("certmesh", "--yes", "ssh", "disable")
+    if any(machine.path_exists(str(one)) for one in (openssh.SETUP_FILE, openssh.SERVER_DROP_IN)):
+        machine.run("certmesh", "--yes", "ssh", "disable", "--readmit-revoked")
 
 
 @pytest.mark.parametrize(
@@ -233,7 +233,7 @@ def test_logins_survive_enable_renewal_revocation_and_disable(
     assert not host.can_log_in("plain", known_hosts="/dev/null")
 
 
-def test_revoked_key_stays_refused_after_a_purge(tmp_path: Path) -> None:
+def test_revoked_key_stays_refused_after_disable_and_a_purge(tmp_path: Path) -> None:
     with boot_primary(tmp_path) as machine:
         host = Host(machine, "bookworm", "service")
         host.enable("--allow", "deploy=admins")
@@ -244,6 +244,12 @@ def test_revoked_key_stays_refused_after_a_purge(tmp_path: Path) -> None:
         host.sh(f"setpriv --bounding-set=-setgid --inh-caps=-setgid {login}")
         host.certmesh("--yes", "ssh", "revoke", "--key", "/srv/keys/lost.pub", "--wait", "1m")
         host.certmesh("--yes", "trust", "install")
+
+        host.certmesh("--yes", "ssh", "disable")
+        assert not host.can_log_in("lost")
+        host.certmesh("--yes", "ssh", "disable", "--readmit-revoked")
+        eventually(lambda: host.can_log_in("lost"))
+        host.enable("--allow", "deploy=admins")
 
         output = host.sh(f"dpkg --purge certmesh 2>&1; rm -r {openssh.CERTMESH_DIR}")
         host.assert_nobody_is_locked_out()

@@ -178,27 +178,38 @@ def _print_ssh_enable_result(
 
 
 @click.command(cls=CommandWithGlobalOptions)
-@click.option("--keep-revoked", is_flag=True, help="Keep refusing the user keys revoked so far.")
+@click.option(
+    "--keep-revoked/--readmit-revoked",
+    default=True,
+    help="Keep refusing the user keys revoked so far (default), or accept them again.",
+)
 @pass_session
 def disable(ctx: CLIContext, *, keep_revoked: bool) -> int:
     """Remove the SSH configuration from this host.
 
-    User certificates stop working here. Without --keep-revoked, revoked keys in authorized_keys
-    work again.
+    User certificates stop working here. Revoked keys stay refused, even if they are in
+    authorized_keys.
     """
     setup = _load_own_setup(ctx)
     with as_root(ctx, "disable"):
         refused = revoked_keys.read_refused()
-    if refused is None or (refused and not keep_revoked):
-        note = "--keep-revoked avoids that" if refused else "their list is missing or damaged"
-        ctx.screen.warn(ProblemCode.SSH_ACCESS_CHANGES, f"{revoked_keys.READMITTED}; {note}")
+    if refused is None:
+        ctx.screen.warn(
+            ProblemCode.SSH_ACCESS_CHANGES,
+            f"{revoked_keys.READMITTED}; their list is missing or damaged, and only a running "
+            "node repairs it",
+        )
+        if keep_revoked:
+            ctx.confirm("Continue without that list?")
     question = "Users who have only a certificate will no longer be able to log in here. Continue?"
     if setup is not None and setup.allow:
         ctx.confirm(question)
     kept_keys = refused if refused and keep_revoked else ()
     changed = uninstall(ctx, kept_keys)
     if kept_keys:
-        ctx.screen.warn(ProblemCode.SSH_ACCESS_CHANGES, revoked_keys.describe_kept())
+        ctx.screen.print_note(revoked_keys.describe_kept())
+    elif refused:
+        ctx.screen.warn(ProblemCode.SSH_ACCESS_CHANGES, revoked_keys.READMITTED)
     if ctx.json:
         ctx.screen.print_json("ssh-disable", {"changed": changed})
     elif changed:

@@ -28,19 +28,20 @@ def _enabled(tmp_path, monkeypatch):
     openssh.USER_KRL.write_bytes(KRL)
 
 
-def test_disable_warns_that_revoked_keys_work_again(certmesh):
-    assert "authorized_keys" in certmesh("ssh", "disable").err
+def test_revoked_keys_work_again_on_request(certmesh):
+    assert "authorized_keys" in certmesh("ssh", "disable", "--readmit-revoked").err
     assert not openssh.SERVER_DROP_IN.exists()
-    assert "authorized_keys" not in certmesh("ssh", "disable").err
+    assert "authorized_keys" not in certmesh("ssh", "disable", "--readmit-revoked").err
 
 
-def test_kept_keys_stay_refused_until_a_plain_disable(certmesh):
-    assert "keeps refusing" in certmesh("ssh", "disable", "--keep-revoked").err
+@pytest.mark.parametrize("options", [(), ("--yes",), ("--keep-revoked",)])
+def test_revoked_keys_stay_refused_until_they_are_readmitted(certmesh, options):
+    assert "keeps refusing" in certmesh("ssh", "disable", *options).err
     openssh.USER_KRL.unlink()
-    assert not certmesh("ssh", "disable", "--keep-revoked", "--json").body["changed"]
+    assert not certmesh("ssh", "disable", *options, "--json").body["changed"]
     settings = [line for line in openssh.SERVER_DROP_IN.read_text().splitlines() if line[0] != "#"]
     assert settings == [f"RevokedKeys {openssh.KEPT_KRL}"]
-    assert "authorized_keys" in certmesh("ssh", "disable").err
+    assert "authorized_keys" in certmesh("ssh", "disable", "--readmit-revoked").err
     assert not openssh.SERVER_DROP_IN.exists()
     assert openssh.KEPT_KRL.read_bytes() == encode_krl(REVOKED)  # sshd may not have reloaded
 
@@ -50,9 +51,12 @@ def test_kept_keys_stay_refused_until_a_plain_disable(certmesh):
     [(b"", True), (KRL[:-1], True), (encode_krl(SSHRevocations()), False)],
     ids=["blank", "truncated", "no keys"],
 )
-def test_damaged_or_empty_list_is_not_kept(certmesh, krl, is_damaged):
+def test_empty_list_is_dropped_and_a_damaged_one_only_after_a_confirmation(
+    certmesh, krl, is_damaged
+):
     openssh.USER_KRL.write_bytes(krl)
-    assert ("authorized_keys" in certmesh("ssh", "disable", "--keep-revoked").err) == is_damaged
+    assert bool(certmesh("ssh", "disable").status) == openssh.SERVER_DROP_IN.exists() == is_damaged
+    assert ("authorized_keys" in certmesh("ssh", "disable", "--yes").err) == is_damaged
     assert not openssh.SERVER_DROP_IN.exists()
 
 
