@@ -18,6 +18,7 @@ from tests.support.services.third_party_programs import (
 from tests.system.services.mesh import Node
 
 USER = "postgres"
+ROLE = "analyst"
 DOCUMENTED_TLS_DIR = "/etc/ssl/certmesh/db"
 
 
@@ -61,6 +62,17 @@ class PostgresServer:
             file.write(f"ssl = on\nssl_cert_file = '{self.tls_dir}/fullchain.pem'\n")
             file.write(f"ssl_key_file = '{self.tls_dir}/key.pem'\n")
         (self.data_dir / "pg_hba.conf").write_text(examples["pg_hba"])
+        (self.data_dir / "pg_ident.conf").write_text(examples["pg_ident"])
+        subprocess.run(
+            [self.program, "--single", "-D", str(self.data_dir), "postgres"],
+            input=f"create role {ROLE} login\n".encode(),
+            check=True,
+            capture_output=True,
+            user=USER,
+            group=USER,
+            extra_groups=[],
+            cwd="/",
+        )
 
     def add_certificate(self, node: Node, *options: str) -> None:
         """Give the server a certificate, with a signal in place of its systemd unit."""
@@ -82,11 +94,11 @@ class PostgresServer:
             yield
 
     @contextlib.contextmanager
-    def session(self, node: Node) -> Iterator[Callable[[str], str]]:
+    def session(self, node: Node, device: str, role: str) -> Iterator[Callable[[str], str]]:
         """Yield a function that runs one query in a persistent psql session."""
-        pair = self.workdir / "client.pem"
-        node.pool.certmesh("guest", "make", USER, "--use", "client", "-o", str(pair))
-        server = f"host=127.0.0.1 port={node.port} dbname=postgres user=postgres"
+        pair = self.workdir / f"{device}.pem"
+        node.pool.certmesh("guest", "make", device, "--use", "client", "-o", str(pair))
+        server = f"host=127.0.0.1 port={node.port} dbname=postgres user={role}"
         trust = f"sslmode=verify-ca sslrootcert={node.home}/trust/ca.pem"
         identity = f"sslcert={pair} sslkey={pair}"
         args = ("--no-psqlrc", "--tuples-only", "--no-align", f"{server} {trust} {identity}")

@@ -264,12 +264,15 @@ def test_postgresql_reload_serves_renewal_and_keeps_sessions(
     node = make_node("")
     database.create_cluster(node)
     database.add_certificate(node)
-    with database.running(node), database.session(node) as query:
+    with database.running(node), database.session(node, "reports", "analyst") as query:
         assert query("select 41 + 1;") == "42"
         database.add_certificate(node, "--probe", f"postgresql://127.0.0.1:{node.port}")
         assert node.pool.certmesh("cert", "renew", "db")["renewed"]
         assert node.pool.certmesh("cert", "list")["services"][0]["served"] == "served"
         assert query("select 42 + 1;") == "43"
+        with database.session(node, "postgres", "postgres") as namesake:
+            assert namesake("select 1;") == ""
+        assert 'no match in usermap "certmesh"' in (workdir / "postgres.log").read_text()
 
 
 def test_documented_hook_is_valid_settings() -> None:
