@@ -36,7 +36,7 @@ def list_consequences(settings: Settings, paths: Paths) -> list[str]:
     if any(paths.authority.glob("*.sealed")):
         found.append(
             "this host has the CA key: it issues nothing after this removal, and a purge deletes "
-            f"the key and the backups in {paths.data}"
+            f"the key and all backups in {SYSTEM_HOME} but the newest"
         )
     if labels := [config.label for config in list_configs(paths.certificates / SERVICES_DIR)]:
         found.append(f"this ends the renewal of {abbreviate_list(labels)}")
@@ -68,6 +68,14 @@ def describe_remaining_keys(services: Path) -> str:
     return _format("these still have private keys; delete them once no service uses them", places)
 
 
+def describe_other_backups(settings: Settings) -> str:
+    """Name a backup directory that a purge leaves alone, because its files may be the newest."""
+    directory = settings.backup.directory
+    if not directory or Path(directory).is_relative_to(SYSTEM_HOME):
+        return ""
+    return _format("the backups in this directory stay", [repr(directory)])
+
+
 def describe_trusted_roots(store: TrustStore) -> str:
     """Return the commands that undo `trust install` in the system store without certmesh."""
     if not isinstance(store, SystemStore) or not (anchors := store.list_anchors()):
@@ -93,6 +101,7 @@ def main() -> None:
         paths = resolve_node_paths(file, settings)
         sys.stderr.writelines(f"certmesh: {line}\n" for line in list_consequences(settings, paths))
         keys = describe_remaining_keys(paths.certificates / SERVICES_DIR)
+        keys += describe_other_backups(settings)
     roots = ""
     with suppress(MeshError):  # an unreadable store must not cost the note about the keys
         roots = describe_trusted_roots(find_system_trust_store(None))

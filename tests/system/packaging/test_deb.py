@@ -103,6 +103,28 @@ def test_ca_survives_package_upgrade_and_removal_and_is_deleted_by_purge(
     assert not systemd_container.path_exists("/etc/certmesh")
 
 
+def test_ca_is_restored_after_a_purge_with_the_printed_command(
+    systemd_container: SystemdContainer,
+) -> None:
+    def sh(script: str) -> str:
+        return systemd_container.check_output("sh", "-ec", script)
+
+    install_certmesh(systemd_container, build_package())
+    created = json.loads(sh("certmesh init home --json"))
+    sh("certmesh up --timeout 3m; certmesh backup create")
+    output = sh("dpkg --purge certmesh 2>&1")
+    restore, delete = re.findall(r"^ +sudo (.*)$", output, re.MULTILINE)
+    assert sh("stat -c '%U %a' /var/backups/certmesh/*") == "root 600\n"
+    assert not systemd_container.path_exists("/var/lib/certmesh")
+
+    install_certmesh(systemd_container, build_package())
+    sh(f"umask 077; (seq 5000; echo 'my kit: {created['recovery']}, keep it') >/root/notes")
+    sh(f"{restore} --kit-file /root/notes --yes; certmesh up --timeout 3m")
+    assert json.loads(sh("certmesh ca show --json"))["pin"] == created["pin"]
+    sh("certmesh device make phone --use client -o /root/phone.p12")
+    assert sh(f"{delete}; ls -A /var/backups/certmesh") == ""
+
+
 @pytest.mark.long
 @pytest.mark.skipif(
     not POLKIT.exists(), reason="polkit is not installed: install the polkitd package"

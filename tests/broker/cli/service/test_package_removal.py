@@ -61,3 +61,13 @@ def test_script_warns_only_if_ssh_logins_end(tmp_path, file, is_warned):
     (tmp_path / "etc/ssh/certmesh").mkdir(parents=True)
     (tmp_path / "etc/ssh/certmesh" / file).touch()
     assert ("logins end" in run_prerm(tmp_path, "remove")) == is_warned
+
+
+@pytest.mark.parametrize("is_outside", [True, False])
+def test_purge_names_a_backup_directory_that_stays(tmp_path, monkeypatch, is_outside):
+    directory = "/mnt/usb" if is_outside else f"{tmp_path}/mine"
+    (tmp_path / "certmesh.toml").write_text(f'[backup]\ndirectory = "{directory}"\n')
+    monkeypatch.setattr(removal, "SYSTEM_HOME", tmp_path)
+    monkeypatch.setattr(removal, "NOTES", tmp_path / "notes")
+    removal.main()
+    assert (directory in (tmp_path / "notes/keys").read_text()) == is_outside
