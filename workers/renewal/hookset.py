@@ -107,6 +107,10 @@ class HookSet:
         """Run the deploy hooks for the restored certificate."""
         return self.run("deploy", event, environment, retry=False)
 
+    def has_reload(self, event: str) -> bool:
+        """Return whether a deployment asks a command, unit or container to load the files."""
+        return bool(self._list_hook_commands("deploy", event))
+
     def observe(self) -> Activity:
         """Return what the service's units or container do now. This may start a process."""
         return "unknown"

@@ -129,7 +129,8 @@ class DeploymentReport(Body, frozen=True):
     of the last `ServiceRenewal` that has a result.
 
     `parts` is null unless `detail` includes a remedy. It is also null from an older node, or if
-    there is no room for it.
+    there is no room for it. `needs_restart` means that the new files are in place, and nothing asks
+    the service to load them.
     """
 
     label: ids.Host
@@ -154,6 +155,7 @@ class DeploymentReport(Body, frozen=True):
     sites: Annotated[tuple[SiteReport, ...], Meta(max_length=SITES_MAX)] | None = None
     answered: ids.Hex = ""
     parts: DetailParts | None = None
+    needs_restart: bool = False
 
     @property
     def remedy(self) -> str:

@@ -272,6 +272,7 @@ def test_port_that_keeps_serving_the_old_certificate_causes_a_rollback(
     paths: Paths, settings: Settings, ca: SmallCA
 ) -> None:
     first = deploy_new_certificate(make_certificate_deployer(paths, settings), ca)
+    add_shell_hook(paths, "web", "true")
     deployer = make_certificate_deployer(
         paths, settings, lambda _target, _name: ServedCertificate(first.serial)
     )
@@ -279,6 +280,20 @@ def test_port_that_keeps_serving_the_old_certificate_causes_a_rollback(
     assert result.state == "failed"
     assert f"{STILL_SERVES} {first.serial[:16]}" in result.detail
     assert read_live_certificate_serial(deployer) == first.serial
+
+
+@pytest.mark.long
+def test_host_certificate_without_a_hook_stays_for_a_restart(
+    paths: Paths, settings: Settings, ca: SmallCA
+) -> None:
+    first = deploy_new_certificate(make_certificate_deployer(paths, settings), ca)
+    deployer = make_certificate_deployer(
+        paths, settings, lambda _target, _name: ServedCertificate(first.serial)
+    )
+    for _ in range(2):
+        result = deploy_new_certificate(deployer, ca)
+        assert (result.state, "restart" in result.detail) == ("stale", True)
+        assert read_live_certificate_serial(deployer) == result.serial != first.serial
 
 
 @pytest.mark.long

@@ -9,6 +9,7 @@ the certificate. In `watching` they do, but a crash before the deadline still co
 
 1. Only an observation changes `DeploymentHealth`, and a fault lasts until the ports pass a probe.
 2. An attempt that breaks a served port is rolled back, unless someone has stopped the service.
+   One that asked nothing to load the files has broken nothing while the ports serve the old ones.
 3. Retries back off, and one certificate disturbs a service in vain only a bounded number of times.
 """
 
@@ -30,6 +31,7 @@ LAST_CHANCES_S = (DAY_S, 60, 0)
 STABLE_S = 3600
 """A fault after this long without one is a new fault, with its own retries."""
 CRASHING = "the service has crashed or keeps crashing"
+RESTART_FOR_HOST = "restart that service, or add a hook that reloads it"
 
 
 def begin(state: DeploymentRecord, attempt: DeploymentProgress) -> DeploymentRecord:
@@ -173,7 +175,7 @@ def _fail(
 ) -> DeploymentRecord:
     health = _judge(state, seen, rules, now)
     progress = state.progress
-    must_roll_back = _must_roll_back(progress, seen, rules)
+    must_roll_back = not health.needs_restart and _must_roll_back(progress, seen, rules)
     if must_roll_back or health.needs_retry:
         progress = replace(progress, strikes=progress.strikes + _count_strikes(health, seen, rules))
     if must_roll_back:
@@ -278,10 +280,26 @@ def _judge(
         health = replace(_build_unconfirmed(state), state="failed", detail=detail, step=step)
     elif seen.is_silent and not rules.is_strict:
         health = replace(health, state="installed")
+    elif _needs_restart(before, seen):
+        detail = _join(health.detail, RESTART_FOR_HOST if rules.is_strict else "")
+        health = replace(health, needs_restart=True, detail=detail)
     loads_at_start = progress.is_pending and health.state == "installed"
     if not health.has_fault or health.is_partial or loads_at_start:
         health = replace(health, in_use=progress.serial, in_use_until=progress.not_after)
     return replace(health, at=before.at if health.state == before.state else now)
+
+
+def _needs_restart(before: DeploymentHealth, seen: Observation) -> bool:
+    """Return whether the only fault is that nobody has told the service of its new files."""
+    faults = [probe for probe in seen.probes or () if not probe.served]
+    earlier = {before.in_use, seen.fallback} - {""}
+    is_unchanged = all(
+        probe.served_serial in earlier
+        and (probe.served_serial != probe.expected_serial or probe.has_previous_chain)
+        and not probe.is_partial
+        for probe in faults
+    )
+    return seen.lacks_reload and bool(faults) and is_unchanged
 
 
 def _build_unconfirmed(state: DeploymentRecord) -> DeploymentHealth:

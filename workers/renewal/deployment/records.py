@@ -26,6 +26,7 @@ class DeploymentHealth(msgspec.Struct, frozen=True):
         is_partial: The service has loaded the certificate, but some clients get another.
         is_unverified: The ports show no fault, and `detail` says what they could not confirm.
         restored: What the ports have done with the certificate that a rollback restored.
+        needs_restart: The ports still serve `in_use`, and nothing asks the service to load another.
     """
 
     serial: Hex = ""
@@ -39,6 +40,7 @@ class DeploymentHealth(msgspec.Struct, frozen=True):
     is_partial: bool = False
     is_unverified: bool = False
     restored: Literal["unknown", "served", "unserved"] = "unknown"
+    needs_restart: bool = False
 
     @property
     def is_working(self) -> bool:
@@ -113,6 +115,7 @@ class Observation(msgspec.Struct, frozen=True):
         probes: One result for each port, or None if they were not probed.
         is_last: There is no point in waiting longer for the ports to switch.
         fallback: The serial that a rollback would restore, or "" if none may be restored.
+        lacks_reload: No command, unit or container is asked to load the files.
     """
 
     failures: Sequence[HookRun] = ()
@@ -120,6 +123,7 @@ class Observation(msgspec.Struct, frozen=True):
     unit: Literal["running", "stopped", "crashing", "unknown"] = "unknown"
     is_last: bool = False
     fallback: str = ""
+    lacks_reload: bool = False
 
     @property
     def has_passed(self) -> bool:
@@ -136,7 +140,7 @@ class DeploymentRules(msgspec.Struct, frozen=True):
     """What differs between deployments. The defaults are for the host and SSH certificates.
 
     Attributes:
-        is_strict: Any failed probe rolls a deployment back, and the state is then `failed`.
+        is_strict: A port need not have worked to cause a rollback, and the state is then `failed`.
             Otherwise a service that was stopped or is not configured yet keeps the new certificate.
         is_device: The ports are on another machine, which may just be switched off.
         is_watched: It has ports, and a unit or container that tells a crash from a stop.

@@ -61,7 +61,9 @@ class TLSTarget(msgspec.Struct):
         return self.add_fallback(self.observer.observe_after_reload(self.live))
 
     def add_fallback(self, seen: Observation) -> Observation:
-        """Complete an observation with the certificate that a rollback may restore now."""
+        """Complete an observation with what a rollback would undo, and may restore now."""
+        if seen.probes and not seen.has_passed:
+            seen = replace(seen, lacks_reload=not self.hooks.has_reload(self.attempt.event))
         previous = (
             None if self.attempt.phase == "done" else self.store.version(self.attempt.previous)
         )

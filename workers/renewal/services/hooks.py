@@ -193,6 +193,10 @@ class ServiceHooks(HookSet):
         return super().run_after_rollback(event, environment)
 
     @override
+    def has_reload(self, event: str) -> bool:
+        return self._config.has_reload
+
+    @override
     def observe(self) -> Activity:
         return self._reloader.observe()
 

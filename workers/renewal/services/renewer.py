@@ -49,6 +49,7 @@ TRUST_CHECK_MS = 3_600_000
 APPROVAL_POLL_MS = 2_000
 APPROVAL_FAST_POLLS = 300
 """While names await approval, ask this often this many times, and then at `backoff_min`."""
+RESTART = "restart the service so that it loads the new files, or give it a reload command"
 OLD_CRL = "it lacks the current CRL, so it may admit revoked clients"
 NO_CRL = "it may admit revoked clients, because it gets no CRL until it has a new certificate"
 
@@ -378,6 +379,7 @@ class ServiceRenewer:
             self._supplier.source_fault_at,
             backend_down_since=self._backend.down_since,
             announced=self._list_announced(),
+            yielded=self._list_yielded(),
             is_ended=self._is_ended(),
             refusal_names=self._supplier.refusal_names,
             fault_names=self._list_fault_names(),

@@ -59,6 +59,7 @@ class Fault(msgspec.Struct, frozen=True):
     successor: str = ""
     of_source: SourceFault | None = None
     hint: str = ""
+    needs_restart: bool = False
 
 
 def build(
@@ -102,6 +103,7 @@ def build(
         detail=detail,
         parts=_separate_remedy(faults),
         is_down=first.is_down,
+        needs_restart=first.needs_restart,
         fails_crl_test=first.fails_crl_test,
         approval_hint=first.approval_hint if len(faults) == 1 else "",
         successor=first.successor[:SUCCESSOR_LENGTH_MAX],

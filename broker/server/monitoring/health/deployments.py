@@ -487,7 +487,7 @@ def _suggest_service_remedy(
     if state == "expired" or report.has_source_fault:
         return _suggest_source_remedy(host, report, renewal)
     if advice := _advise_on_configuration(report, is_new=is_new):
-        return build_action(edit, host, advice)
+        return build_action(f"{edit} --reload UNIT" if report.needs_restart else edit, host, advice)
     if report.fails_crl_test:
         return build_action(advice=_suggest_crl_remedy(host, report, edit))
     if state == "stale":
@@ -506,6 +506,8 @@ def _suggest_service_remedy(
 
 def _advise_on_configuration(report: deployments.DeploymentReport, *, is_new: bool) -> str:
     """Return the advice for a fault that `cert edit` explains or repairs, or ""."""
+    if report.needs_restart:
+        return "if it is a systemd unit"
     setup = report.setup
     is_proxy_down = report.is_down and not report.is_backend_down
     if setup and setup.backend and (report.step == "probe" or is_proxy_down):

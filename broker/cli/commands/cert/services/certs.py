@@ -263,6 +263,8 @@ def build_incomplete_error(
     detail = (status and read_commands(status.fault)) or "no response from the node yet"
     if status is not None and status.awaits_approval:
         hint: Wording = "after the approval, this host finishes by itself; check with"
+    elif status is not None and status.report.needs_restart:
+        hint = "then check with"
     elif status is not None and status.is_paused:
         hint = "find the cause in the service's log, fix it and repeat this command; check with"
     elif not is_retried:
