@@ -18,6 +18,7 @@ from broker.common.runtime.paths import Paths
 from broker.common.runtime.signals import StopSignal
 from broker.common.settings.sections import Settings
 from broker.wire.certificates.local_names import (
+    NAMES_MAX,
     AnnouncedName,
     AnnouncePermission,
     ReportLocalNames,
@@ -48,6 +49,7 @@ class AnnouncerLoop:
         self._network = Network(settings.discovery.interfaces)
         self._status = WorkerStatus(state="")
         self._states: tuple[AnnouncedName, ...] = ()
+        self._yielded: tuple[AnnouncedName, ...] = ()
         self._permission = AnnouncePermission(is_held=hold.is_stored(paths))
         self._check_ms = 0
         self._report_ms = 0
@@ -82,7 +84,7 @@ class AnnouncerLoop:
         if now_ms >= self._check_ms:
             self._update(now_ms)
             self._check_ms = align_deadline_ms(now_ms + CHECK_MS, CHECK_MS)
-        if (states := self._network.list_states()) != self._states:
+        if (states := self._list_states()) != self._states:
             _log_changes(self._states, states)
             self._states = states
             self._report_ms = now_ms
@@ -95,12 +97,16 @@ class AnnouncerLoop:
         is_barred = self._permission.is_revoked or self._permission.is_held
         is_wanted = self._is_enabled and not is_barred
         self._network.update(self._files.read() if is_wanted else (), now_ms)
+        self._yielded = self._files.yielded if is_wanted else ()
         error = self._network.error
         if not error:
             self._status.last_success_at = wall_clock_s()
         elif error != self._status.last_error:
             log(EventName.ROUND_FAILED, detail=error)
         self._status.last_error = error
+
+    def _list_states(self) -> tuple[AnnouncedName, ...]:
+        return (*self._network.list_states(), *self._yielded)[:NAMES_MAX]
 
     def _report(self, now_ms: int) -> None:
         every_ms = min(self._client.beat_every_ms, CHECK_MS)
@@ -129,7 +135,7 @@ class AnnouncerLoop:
         if path_checks.exists(self._paths.leave_marker):
             self._permission = AnnouncePermission(is_revoked=True)
         self._update(boottime_ms())
-        _log_changes(self._states, self._network.list_states())
+        _log_changes(self._states, self._list_states())
         self._network.close()
 
 

@@ -15,6 +15,7 @@ from broker.common.runtime.unsafe_dirs import read_file_in_untrusted_directory
 from broker.wire import released_wording
 from broker.wire.certificates.deployments import DeploymentReport
 from broker.wire.certificates.guests import GuestUse, KeyType
+from broker.wire.certificates.local_names import AnnouncedName
 from broker.wire.hostname import is_dns_name
 from broker.wire.hosts.replacement import NETWORKS_MAX, ServiceSetup
 from broker.wire.ids import Count, Host, Text
@@ -74,6 +75,7 @@ class ServiceDescription(msgspec.Struct, frozen=True):
             With `container`, that is an address in the container's network.
         networks: The networks that the site admits, `any`, or none for the mesh's.
         announced: The `.local` names that this host announces once the certificate has them.
+        yielded: The `.local` names that another machine had when the service was last changed.
         unfinished: The command that has yet to write the site, after obtaining its certificate.
         paused_probes: The `probes` that wait for that command.
         has_list: The site admits only those on its list. Root's record of the site decides that.
@@ -113,6 +115,7 @@ class ServiceDescription(msgspec.Struct, frozen=True):
     paused_probes: tuple[Text, ...] = ()
     has_list: bool = False
     is_exposed: bool = False
+    yielded: tuple[AnnouncedName, ...] = ()
 
     @classmethod
     def start(cls, label: str) -> Self:
@@ -147,6 +150,7 @@ class ServiceDescription(msgspec.Struct, frozen=True):
             helper="",
             truststore=False,
             announced=(),
+            yielded=(),
             unfinished="",
             probes=self.probes or self.paused_probes,
             paused_probes=(),
@@ -278,6 +282,8 @@ class SavedService(NamedTuple):
             del fields["is_exposed"]
         if not self.config.announced:
             del fields["announced"]
+        if not self.config.yielded:
+            del fields["yielded"]
         if self.config.source:
             return msgspec.json.encode([[fields]] if self.config.source.roots else [fields])
         del fields["source"], fields["takes_source"]
@@ -305,6 +311,7 @@ class ServiceStatus(msgspec.Struct, frozen=True):
         is_ended: The certificate is revoked and the CA issues no other, so nothing is announced.
         refusal_names: The names that `refusal` is about. An older CA or worker lists none.
         fault_names: Likewise, the names that the CA's error in the report is about.
+        yielded: Those of the description's `yielded` that the live certificate has.
     """
 
     report: DeploymentReport
@@ -324,6 +331,7 @@ class ServiceStatus(msgspec.Struct, frozen=True):
     is_ended: bool = False
     refusal_names: tuple[Text, ...] = ()
     fault_names: tuple[Text, ...] = ()
+    yielded: tuple[AnnouncedName, ...] = ()
 
     @property
     def remedy(self) -> str:

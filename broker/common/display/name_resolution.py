@@ -56,6 +56,8 @@ def _describe(entry: Deployment, name: str) -> NameResolution:
             return NameResolution(name, "resolves", detail, one.address)
         if (one.name, one.state) == (name, "taken"):
             detail = f"{one.address} answers for it, so {host} does not"
+            if one.is_yielded:
+                detail = f"{one.address} already had it, so {host} does not announce it"
             return NameResolution(name, "elsewhere", detail, one.address)
     if is_announceable(name):
         return NameResolution(name, "unknown", f"{host} does not report that it announces it")

@@ -18,7 +18,8 @@ class AnnouncedName(Body, frozen=True, omit_defaults=True):
     """What a host's announcer has observed about one name of a service.
 
     `address` is the one that it answers with, or if the name is `taken`, the other machine's.
-    `is_stranger` means that the other machine's answer is not that of a certmesh host.
+    `is_stranger` means that the other machine's answer is not that of a certmesh host. `is_yielded`
+    means that the name was already taken when an operator added it, so the host never claims it.
     """
 
     service: ids.Host
@@ -26,6 +27,7 @@ class AnnouncedName(Body, frozen=True, omit_defaults=True):
     state: NameState
     address: Annotated[str, Meta(max_length=45, pattern=r"^[0-9a-f.:]*\Z")] = ""
     is_stranger: bool = False
+    is_yielded: bool = False
 
 
 AnnouncedNames = Annotated[tuple[AnnouncedName, ...], Meta(max_length=NAMES_MAX)]

@@ -132,11 +132,17 @@ def test_avahi_keeps_its_names_and_renames_only_a_newcomer(network, tmp_path):
             "cedar.local": ("resolves", "192.168.78.1"),
         }
         assert_stays_true(lambda: ask(cedar, "birch.local") == "", for_s=3.0)
+        assert [(p["code"], p["subject"]) for p in atlas.status()["problems"]] == [
+            ("name.conflict", "birch.local")
+        ]
         with run_avahi_daemon(birch, logs[2]):
             assert ask(cedar, "birch.local") == "192.168.78.2"
         with run_avahi_daemon(cedar, logs[3], "cedar-2"):
             assert ask(birch, "cedar.local") == "192.168.78.1"
     assert not any("conflict" in log.read_text() for log in logs[:3])
+
+    atlas.certmesh("cert", "edit", "web", "--remove-name", "birch.local", "--yes")
+    eventually(lambda: atlas.status()["problems"] == [], WAIT_S)
 
     # A machine that gets the name while the node is down keeps it.
     atlas.stop_node()

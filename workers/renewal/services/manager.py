@@ -202,8 +202,10 @@ class ServiceCertManager:
         return tuple(reports[:DEPLOYMENTS_MAX])
 
     def list_announced(self) -> tuple[str, ...]:
-        """Return the `.local` names to announce, as of the last `list_reports`."""
-        names = {name for _, status in self._statuses.values() for name in status.announced}
+        """Return the `.local` names that the announcer reports, as of the last `list_reports`."""
+        names: set[str] = set()
+        for _, status in self._statuses.values():
+            names.update(status.announced, (one.name for one in status.yielded))
         return tuple(sorted(names)[:NAMES_MAX])
 
     def get_directory_stamp(self) -> int:

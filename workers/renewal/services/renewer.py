@@ -26,6 +26,7 @@ from broker.wire.certificates.deployments import (
     DeploymentReport,
     DeploymentState,
 )
+from broker.wire.certificates.local_names import AnnouncedName
 from workers.renewal import outcomes
 from workers.renewal.deployment import machine
 from workers.renewal.deployment.probe_policy import CHECK_INTERVAL_MS, get_next_check_ms
@@ -396,14 +397,21 @@ class ServiceRenewer:
         with contextlib.suppress(OSError):
             reports.save(self._directory, status)
             self.unsaved_report = None
-        return report != before.report or status.announced != before.announced
+        has_other_names = (status.announced, status.yielded) != (before.announced, before.yielded)
+        return report != before.report or has_other_names
 
     def _list_announced(self) -> tuple[str, ...]:
-        """Return the names to announce. A service that the CA has ended gives them up."""
-        live = self._deployer.store.load_live_certificate() if self._config.announced else None
+        return tuple(name for name in self._config.announced if self._serves(name))
+
+    def _list_yielded(self) -> tuple[AnnouncedName, ...]:
+        return tuple(one for one in self._config.yielded if self._serves(one.name))
+
+    def _serves(self, name: str) -> bool:
+        """Return whether clients need a name. A service that the CA has ended has none."""
+        live = self._deployer.store.load_live_certificate()
         if live is None or live.is_client or self._is_ended():
-            return ()
-        return tuple(name for name in self._config.announced if name in live.sans)
+            return False
+        return name in live.sans
 
     def _list_fault_names(self) -> tuple[str, ...]:
         """Return the names of the error that `_iter_issuance_faults` reports."""
@@ -482,6 +490,8 @@ class ServiceRenewer:
             yield reports.Fault(
                 state, "reload", container.problem, not is_outdated, successor=container.successor
             )
+        elif record.needs_restart:
+            yield reports.Fault("stale", "probe", record.detail, hint=RESTART, needs_restart=True)
         elif record.detail and not record.is_working:
             is_down = record.state == "installed"
             step = record.step or "reload"

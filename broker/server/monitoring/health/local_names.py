@@ -100,6 +100,18 @@ def _describe_copy(host: str, one: wire.AnnouncedName) -> Problem:
 
 def _describe_conflict(host: str, one: wire.AnnouncedName) -> Problem:
     options = f"--add-name NEW.local --remove-name {shlex.quote(one.name)}"
+    if one.is_yielded:
+        return build_problem(
+            ProblemCode.NAME_CONFLICT,
+            f"{one.address} already had the name {one.name}, so {host} does not announce it, and "
+            f"clients do not reach {one.service}",
+            build_action(
+                f"certmesh cert edit {shlex.quote(one.service)}",
+                host,
+                f"rename that machine, or add {options} to rename the service; then",
+            ),
+            one.name,
+        )
     return build_problem(
         ProblemCode.NAME_CONFLICT,
         f"{one.address} answers for {one.name}, so clients do not reach {one.service} on {host}",

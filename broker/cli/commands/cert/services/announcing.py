@@ -1,11 +1,12 @@
 """Decide which `.local` names of a service this host announces, and see that they resolve.
 
 The decision is stored, because only now is a person present to learn of a conflict. A machine that
-has a name therefore keeps it, also while it reboots.
+has a name therefore keeps it, also while it reboots, and `status` shows the conflict until a later
+command finds the name free.
 """
 
 import contextlib
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -21,7 +22,7 @@ from broker.common.mdns.messages import Address
 from broker.common.sentences import Sentence
 from broker.common.settings.probe_target import TLSProbeTarget, parse_tls_probe_target
 from broker.common.text import abbreviate_list
-from broker.wire.certificates.local_names import is_announceable
+from broker.wire.certificates.local_names import AnnouncedName, is_announceable
 from broker.wire.ids import Service
 from broker.wire.monitoring.problems import ProblemCode
 
@@ -40,6 +41,7 @@ def decide(
     """Return `config` with the names to announce, among the `new` ones and those that it has."""
     saved = service.read_config()
     before = saved.announced if saved else ()
+    config = replace(config, yielded=saved.yielded if saved else ())
     if not (wanted := _list_candidates(service, config, new)):
         return replace(config, announced=before)
     kept = [name for name in wanted if name in before]
@@ -50,12 +52,25 @@ def decide(
     )
     free = [] if answers is None else [name for name in undecided if name not in answers]
     if not local_names.is_on_this_host(config, free):
-        return replace(config, announced=())
+        return replace(config, announced=(), yielded=())
     own = {name for one in list_configs(service.directory) for name in one.announced}
     shared = [n for n, answer in (answers or {}).items() if _may_share(ctx, config, n, answer, own)]
     added = (*free, *sorted(shared))
+    if answers is not None:
+        held = {name: answer for name, answer in answers.items() if name not in shared}
+        config = replace(config, yielded=tuple(_iter_yielded(config.label, held)))
     # A name that the certificate has lost is harmless, and no reason to call the service changed.
     return replace(config, announced=(*kept, *added) if added else before)
+
+
+def _iter_yielded(label: str, answers: dict[str, Answer]) -> Iterator[AnnouncedName]:
+    """Yield the names that another machine has. One of Avahi on this host leads to the service."""
+    for name, answer in sorted(answers.items()):
+        if strangers := local_names.list_strangers(answer):
+            address = str(strangers[0]).partition("%")[0]
+            yield AnnouncedName(
+                label, name, "taken", address, is_stranger=not answer.is_marked, is_yielded=True
+            )
 
 
 def _list_candidates(

@@ -73,7 +73,7 @@ def apply(
     removed = change.removed
     if before.config and before.leaf and not set(request.names) <= set(before.leaf.names):
         # The names may be approved only after this command has exited.
-        previous = replace(before.config, announced=config.announced)
+        previous = replace(before.config, announced=config.announced, yielded=config.yielded)
         status, removed = service_names.request_more(ctx, service, config, previous, change)
 
     _set_up_host(ctx, config, before.config, change, steps)

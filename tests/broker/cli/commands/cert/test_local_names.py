@@ -20,6 +20,7 @@ from broker.common.mdns.messages import Link
 from broker.common.runtime.exit_codes import Exit
 from tests.support.pki.factories import make_ca_profile
 from tests.support.workers.service_cert_harness import ServiceCertHarness
+from workers.announcer.names import NameFiles
 from workers.renewal.services import setup
 
 WIKI, DOCS, HOST, OTHER = "wiki.local", "docs.local", "192.0.2.11", "192.0.2.60"
@@ -114,6 +115,27 @@ def test_holder_keeps_its_name_unless_it_is_a_service_of_the_mesh(
     assert ("name.not_announced" in done.out) == (state == "elsewhere")
     member.holders.clear()  # it reboots
     assert member.announced == announced
+
+
+def list_yielded(member):
+    """Return what the announcer would report without claiming it."""
+    member.renew_due_and_get_error()
+    files = NameFiles(member.directory)
+    files.read()
+    return [(one.name, one.state, one.address) for one in files.yielded]
+
+
+@pytest.mark.parametrize(("holder", "conflicts"), [(OTHER, [(WIKI, "taken", OTHER)]), (HOST, [])])
+def test_name_that_is_already_taken_is_reported_until_an_edit_finds_it_free(
+    certmesh, member, holder, conflicts
+):
+    member.holders[WIKI] = Answer({ip_address(holder)}, is_marked=False)
+    certmesh(*ADD)
+    assert not certmesh(*ADD, "--json").body["changed"]
+    member.holders.clear()
+    assert (list_yielded(member), member.announced) == (conflicts, ())
+    assert certmesh(*EDIT).status == Exit.OK
+    assert (list_yielded(member), member.announced) == ([], (WIKI,))
 
 
 def test_revoked_service_is_not_told_to_announce_its_name(certmesh, member):

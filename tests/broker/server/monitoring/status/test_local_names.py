@@ -152,3 +152,12 @@ def test_most_names_fit_in_a_heartbeat_with_the_taken_one_first(mesh):
     sent = mesh["nas"].ask(Service.HEARTBEAT, GetHeartbeatPlan(), HeartbeatPlan).deployments.host
     assert sent.local_names[0] == taken
     assert len(msgspec.json.encode(sent.local_names)) <= REPORT_BYTES_MAX
+
+
+def test_name_that_was_already_taken_advises_the_command_that_asks_again(mesh):
+    yielded = AnnouncedName("wiki", NAME, "taken", OTHER, is_stranger=True, is_yielded=True)
+    mesh["nas"].ask(Service.ANNOUNCER, ReportLocalNames((yielded,)), AnnouncePermission)
+    run_notification_checks(mesh)
+    for host in ("atlas", "nas"):
+        (problem,) = list_taken(mesh[host])
+        assert problem.action.command == "certmesh cert edit wiki"
