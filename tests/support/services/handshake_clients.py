@@ -26,7 +26,7 @@ CLIENTS = (
     *("Python", "Node.js", "rustls", "Chromium"),
     *("wolfSSL-debian", "wolfSSL-current", "MbedTLS-debian", "MbedTLS-current"),
 )
-PAGE = "hello from the mesh"
+RESPONSE_BODY = "still here"
 
 PYTHON_SOURCE = """
 import socket, ssl, sys
@@ -77,12 +77,12 @@ class PageHandler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         self.send_response(200)
         self.end_headers()
-        self.wfile.write(PAGE.encode())
+        self.wfile.write(RESPONSE_BODY.encode())
 
 
 @contextlib.contextmanager
 def serve_page(key_and_chain: Path) -> Iterator[int]:
-    """Serve `PAGE` over HTTPS on loopback, and yield the port."""
+    """Serve a page over HTTPS on loopback, and yield the port."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(key_and_chain)
     with ThreadingHTTPServer(("127.0.0.1", 0), PageHandler) as server:
@@ -138,7 +138,7 @@ class HandshakeClient:
         command = ["env", f"HOME={home}", "XDG_CONFIG_HOME=", "XDG_DATA_HOME=", *self._command]
         command += [f"--host-resolver-rules=MAP {name} 127.0.0.1, MAP * ~NOTFOUND"]
         result = run_verifier([*command, f"--user-data-dir={home}/browser", url], home)
-        if PAGE in result.stdout:
+        if RESPONSE_BODY in result.stdout:
             return ""
         assert "ERR_CERT_" in result.stdout + result.stderr, result.stderr
         return "the browser shows a certificate error"

@@ -5,6 +5,7 @@ import sys
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
+from tests.support.services.handshake_clients import RESPONSE_BODY
 from tests.support.services.third_party_programs import (
     compile_go_program,
     find_program_or_skip_test,
@@ -12,7 +13,6 @@ from tests.support.services.third_party_programs import (
     wait_for_port,
 )
 
-RESPONSE_BODY = "still here"
 NGINX = """
 daemon off; error_log stderr; pid {place}/pid;
 events {{}}

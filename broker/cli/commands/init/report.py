@@ -62,7 +62,6 @@ class NewMesh(msgspec.Struct, frozen=True):
         payload = to_json_value(self.created) | asdict(self.profile)
         payload |= {"name": self.created.name, "profile": self.profile.name, "home": str(ctx.home)}
         payload |= {"next": [command for command, _ in self._iter_steps(ctx)], "changed": True}
-        payload["root_kind"] = self.root_kind
         if self.generated_passphrase:
             payload["passphrase"] = self.generated_passphrase
         ctx.screen.print_json("init", payload)

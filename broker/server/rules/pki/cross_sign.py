@@ -21,6 +21,7 @@ from broker.common.certfiles.x509_fields import load_third_party_certificate
 from broker.server.rules.pki.authority import build_ca_key_usage
 from broker.server.rules.pki.chain import get_subject_key_identifier, parse_der_certificate
 
+LIMITS = (x509.NameConstraints, x509.ExtendedKeyUsage)
 CROSS_LABEL = "certmesh-root"
 PATH_LENGTH_MIN = 2
 """Two CAs lie between the old root and a leaf: the next root and its issuing CA."""
@@ -106,7 +107,7 @@ def cross_sign_root(
         .add_extension(x509.AuthorityKeyIdentifier(root_id, None, None), critical=False)
     )
     for extension in subject.extensions:
-        if isinstance(extension.value, x509.NameConstraints | x509.ExtendedKeyUsage):
+        if isinstance(extension.value, LIMITS):
             builder = builder.add_extension(extension.value, critical=extension.critical)
     if domain and get_name_constraints(issuer) is not None:
         # Without a DNS name, wolfSSL 5.5 checks the common name against the old root's domains.

@@ -39,7 +39,7 @@ def test_script_gets_a_root_for_private_names_and_tls(certmesh, home):
 )
 def test_option_chooses_the_kind_and_cannot_change_it(certmesh, home, option, other, kind):
     assert certmesh(*INIT, option, other).status == Exit.USAGE
-    assert certmesh("--json", *INIT, option).body["root_kind"] == kind
+    assert certmesh(*INIT, option).status == Exit.OK
     assert root_limits.read_kind(load_root(home)) == kind
     assert certmesh(*INIT, option).status == certmesh(*INIT).status == Exit.OK
     refused = certmesh(*INIT, other)
