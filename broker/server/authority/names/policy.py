@@ -35,7 +35,7 @@ from broker.wire.authority.policy import (
     PolicyViolationEntry,
     SetPolicy,
 )
-from broker.wire.authority.profiles import PROFILES
+from broker.wire.authority.profiles import PROFILES_WITHOUT_CODES
 from broker.wire.codec import convert_error_to_reply
 from broker.wire.command_spans import pack
 from broker.wire.ids import Service
@@ -390,14 +390,12 @@ def _node_warnings(authority: AuthorityState, mesh: MeshRow, policy: Policy) -> 
             ProblemCode.POLICY_NO_APPROVAL,
             "enrollment is open and requires no approval: a TOTP code alone enrolls a host",
         )
-    profile = PROFILES[policy.profile]
-    if policy.profile != mesh.policy.profile and profile.enrollment_open != mesh.enrollment_open:
-        verb = "open" if profile.enrollment_open else "close"
-        default_state = "open" if profile.enrollment_open else "closed"
+    is_new_profile = policy.profile != mesh.policy.profile
+    if is_new_profile and policy.profile in PROFILES_WITHOUT_CODES and mesh.enrollment_open:
         yield build_warning(
             ProblemCode.POLICY_ENROLLMENT_DIFFERS,
-            t"profile {policy.profile} expects enrollment to be {default_state}: "
-            t"{Command(f'certmesh enrollment {verb}')}",
+            t"profile {policy.profile} expects enrollment to be closed: "
+            t"{Command('certmesh enrollment close')}",
         )
     for holder in authority.ledger.list_ca_key_holders():
         if rules.find_disallowed_sans(policy, mesh.domain, holder.sans):
