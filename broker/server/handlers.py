@@ -12,6 +12,7 @@ from broker.server.authority.changes import (
     peer_unlock_key_shares,
     reissue,
     rollover,
+    rollover_plan,
     root_key_access,
 )
 from broker.server.authority.keys import root_key
@@ -91,6 +92,7 @@ HANDLERS = collect_declared_handlers(
     reissue,
     issuer_renewal,
     rollover,
+    rollover_plan,
     root_key,
     root_key_access,
     key_slot_handlers,

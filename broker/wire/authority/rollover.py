@@ -53,6 +53,38 @@ class StartRollover(RedactedRepr, APIRequest["RolloverView"], frozen=True, tag="
 
 
 @endpoint(
+    "POST /v1/ca/rollover/plan",
+    "Check whether more domains and networks need a new root. This changes nothing.",
+    scope="uid",
+)
+class PlanRollover(APIRequest["RolloverPlan"], frozen=True, tag="plan-rollover"):
+    """Check whether `names` and `networks` need a new root, and that a rollover could start."""
+
+    names: Patterns = ()
+    networks: Patterns = ()
+
+
+class RolloverPlan(Reply, frozen=True, tag="rollover-plan"):
+    """What it takes to add domains and networks to the policy.
+
+    `outside_root` are those that need a new root. If there are any, `inside_root` are the others,
+    and `is_started` says that the rollover in progress adds them all. `all_clients_accept` is false
+    if Go and GnuTLS would reject the cross-certificate. `cut_off` warns of clients that have only
+    the root before the current one.
+    """
+
+    outside_root: tuple[Text, ...] = ()
+    inside_root: tuple[Text, ...] = ()
+    is_started: bool = False
+    all_clients_accept: bool = True
+    uses_ssh: bool = False
+    cut_off: Text = ""
+    cut_off_commands: Commands = None
+
+    marked_cut_off = Marked("cut_off")
+
+
+@endpoint(
     "GET /v1/ca/rollover",
     "Get the progress of the CA rollover and the hosts that block it.",
     scope="uid",
@@ -69,7 +101,7 @@ class GetRollover(APIRequest["RolloverView"], frozen=True, tag="get-rollover"):
     timeout_ms=STEP_TIMEOUT_MS,
 )
 class FinishRollover(APIRequest["RolloverView"], frozen=True, tag="finish-rollover"):
-    """Switch signing to the next CA.
+    """Switch signing to the next CA, and add its new domains and networks to the policy.
 
     This fails while an online member lacks the new root or a standby lacks the new key. Without
     `force`, it also fails while an offline SSH host does not trust the new CA.
@@ -99,7 +131,8 @@ class RolloverView(Reply, frozen=True, tag="rollover-view"):
     serve a certificate from the old CA. `away` lists offline members. `outside` describes the
     effect on clients that are not members. `ssh_away` are the offline SSH hosts that `finish` waits
     for, and `ssh` says what remains to be done about SSH trust. `cut_off` warns of clients
-    that still rely on an earlier rollover's cross-certificate.
+    that still rely on an earlier rollover's cross-certificate. `additions` are the domains and
+    networks that `finish` adds to the policy.
     """
 
     phase: RolloverPhase
@@ -120,6 +153,7 @@ class RolloverView(Reply, frozen=True, tag="rollover-view"):
     outside_commands: Commands = None
     ssh_commands: Commands = None
     cut_off_commands: Commands = None
+    additions: tuple[Text, ...] = ()
 
     marked_detail = Marked("detail")
     marked_outside = Marked("outside")

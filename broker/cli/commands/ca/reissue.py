@@ -1,8 +1,9 @@
 """`certmesh ca reissue`: change the intermediate's name constraints or CRL URL."""
 
 import click
+from msgspec.structs import replace
 
-from broker.cli.commands.ca import limits, root_key
+from broker.cli.commands.ca import limits, new_root, root_key
 from broker.cli.context import CLIContext
 from broker.cli.node.ca_options import domain_option, network_option
 from broker.cli.node.crl_url import confirm_crl_url_works
@@ -10,6 +11,7 @@ from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.json_output import to_json_value
 from broker.common.runtime.exit_codes import Exit
 from broker.wire.authority.ca import GetCAInfo, ReissueIssuingCertificate
+from broker.wire.authority.rollover import PlanRollover
 from broker.wire.monitoring.problems import ProblemCode, list_received
 
 TIMEOUT_MS = 60_000
@@ -49,22 +51,28 @@ def reissue(
     Adds the domains and networks to both the intermediate certificate and the policy. The root
     stays the same, so clients need no changes. This needs the root key, which the passphrase opens
     on the host that created the CA, and the recovery kit on any key holder.
+
+    A domain or network that the root does not permit needs a new root. The command then explains
+    what each device will need, asks, starts a rollover and exits with status 8. You finish that
+    with `ca rollover finish`.
     """
     api = ctx.create_api_client(TIMEOUT_MS)
     before = api.call(GetCAInfo())
     if crl_url and crl_url != before.crl_url:
         confirm_crl_url_works(ctx, crl_url)
-    passphrase, kit = root_key.read_secrets(ctx, passphrase_file, kit_file)
     request = ReissueIssuingCertificate(
-        passphrase.encode(),
-        kit=kit,
-        domains=domains,
-        networks=networks,
-        critical=critical,
-        crl_url=crl_url,
-        narrow=narrow,
+        domains=domains, networks=networks, critical=critical, crl_url=crl_url, narrow=narrow
     )
-    view = api.call(request)
+    if (domains or networks) and not ctx.print_request:
+        plan = api.call(PlanRollover(domains, networks))
+        if plan.outside_root:
+            return new_root.start(
+                ctx, plan, before, request, passphrase_file=passphrase_file, kit_file=kit_file
+            )
+        if plan.cut_off:
+            ctx.screen.warn(ProblemCode.CA_EARLIER_ROOT, plan.marked_cut_off)
+    passphrase, kit = root_key.read_secrets(ctx, passphrase_file, kit_file)
+    view = api.call(replace(request, passphrase=passphrase.encode(), kit=kit))
     is_reissued = view.issuing_pem != before.issuing_pem
     if ctx.json:
         ctx.screen.print_json_at_end(

@@ -4,6 +4,7 @@ Exit statuses: 3 if a node blocks the next step, 7 for a wrong passphrase, 8 if 
 and 9 if the step is not possible in the current phase.
 """
 
+from collections.abc import Iterator
 from contextlib import suppress
 
 import click
@@ -98,9 +99,9 @@ def start(
 ) -> int:
     """Create the new CA and distribute its root certificate.
 
-    The current CA keeps issuing certificates until `ca rollover finish`. To permit more names under
-    the same root, use `ca reissue` instead. If the root is constrained, add them here, finish the
-    rollover, and then run `ca reissue` with the same options to add them to the policy.
+    The current CA keeps issuing certificates until `ca rollover finish`. That also adds any
+    --domain and --network to the policy. If those are all you want, use `ca reissue`, which starts
+    a rollover only if it must.
 
     The new root is limited like the current one, unless an option says otherwise.
 
@@ -143,7 +144,8 @@ def start(
             t"reject services after `finish`; to start over with --kit-file, or where the root "
             t"key is: {Command('certmesh ca rollover abort')}",
         )
-    return _print_rollover_status(ctx, started or api.call(GetRollover()), changed=bool(started))
+    print_with_checklist(ctx, started or api.call(GetRollover()), changed=bool(started))
+    return Exit.OK
 
 
 @rollover.command()
@@ -232,6 +234,30 @@ def abort(ctx: CLIContext) -> int:
     return _print_rollover_status(ctx, result or api.call(GetRollover()), changed=bool(result))
 
 
+def print_with_checklist(ctx: CLIContext, view: RolloverView, *, changed: bool) -> None:
+    """Print a rollover that has been started, and the steps that are left to the operator."""
+    _print_rollover_status(ctx, view, changed=changed)
+    if not ctx.json:
+        ctx.screen.line()
+        for number, step in enumerate(_iter_steps(view), start=1):
+            ctx.screen.print_wrapped(f"{number}. ", step)
+        ctx.screen.line(t"To cancel before you switch: {Command('certmesh ca rollover abort')}")
+
+
+def _iter_steps(view: RolloverView) -> Iterator[Wording]:
+    export = Command("certmesh ca export --next -o next.pem")
+    yield Sentence(t"Export the new root, and install it on your clients: {export}")
+    if view.ssh:
+        enable = Command("sudo certmesh ssh enable", on="each host with SSH enabled")
+        yield Sentence(t"Have SSH trust the new CA: {enable}")
+    yield Sentence(t"Wait for the hosts: {Command('certmesh ca rollover status --wait 5m')}")
+    yield Sentence(t"Switch to the new CA: {Command('certmesh ca rollover finish')}")
+    yield Sentence(
+        t"Renew the certificates that this lists: {Command('certmesh ca rollover status')}"
+    )
+    yield "Copy a new backup to a safe place, and create open invites again."
+
+
 def _print_rollover_status(ctx: CLIContext, view: RolloverView, *, changed: bool = False) -> int:
     if ctx.json:
         ctx.screen.print_json("ca-rollover", to_json_value(view) | {"changed": changed})
@@ -251,6 +277,9 @@ def _build_rollover_summary_rows(view: RolloverView) -> list[tuple[str, Wording]
         rows.append(("next", group_digits(view.next_pin)))
     if view.started_at is not None:
         rows.append(("started", format_date(view.started_at)))
+    if view.additions:
+        when = " (usable after `finish`)" if view.phase == "trusting" else ""
+        rows.append(("adds", abbreviate_list(view.additions, MAX_HOSTS_SHOWN) + when))
     progress = "trust the new root" if view.phase == "trusting" else "have switched to the new CA"
     rows.append(("hosts", f"{view.trusting} of {view.members} {progress}"))
     for label, hosts in (

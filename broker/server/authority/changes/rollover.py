@@ -9,13 +9,12 @@ them (see `authority.keys.rollover_keys`).
 from broker.common import errors
 from broker.common.certfiles import root_limits
 from broker.common.certfiles.ca_certificate import has_critical_name_constraints
-from broker.common.display.formatting import format_date, group_digits
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
 from broker.common.sentences import Command, Sentence, Wording
 from broker.common.text import truncate
 from broker.common.units import Millis, UnixSeconds
-from broker.server.authority.changes import rollover_readiness, ssh_rollover
+from broker.server.authority.changes import rollover_effects, rollover_readiness, ssh_rollover
 from broker.server.authority.changes.rollover_new_ca import (
     NextCAParams,
     NextCAResult,
@@ -33,7 +32,7 @@ from broker.server.authority.keys.cross_certificate_status import external_chain
 from broker.server.authority.keys.rollover_keys import has_ca_key, require_next_ca_wrapping_key
 from broker.server.authority.keys.state import AuthorityState
 from broker.server.authority.keys.vault import INACTIVE_PIN_DIGITS
-from broker.server.authority.names.policy import require_additions_limited
+from broker.server.authority.names.policy import journal_policy_change, require_additions_limited
 from broker.server.authority.signing.bundle import get_or_sign_trust_bundle
 from broker.server.authority.signing.trust import sync_trusted_roots_and_notify_workers
 from broker.server.authority.signing.unlock import get_stored_ca_or_raise
@@ -43,14 +42,9 @@ from broker.server.engine.core.handler import handler
 from broker.server.ledger.rows import MeshRow, RolloverRow
 from broker.server.rules.pki.authority import CAProfile
 from broker.server.rules.pki.chain import parse_der_certificate
-from broker.server.rules.pki.cross_sign import (
-    does_root_allow_two_intermediates,
-    find_earliest_not_after,
-)
 from broker.server.rules.pki.seal_format import make_argon2_cost
-from broker.server.rules.policy.rules import apply_policy_patch
+from broker.server.rules.policy.rules import add_domains_and_networks
 from broker.wire.authority import rollover
-from broker.wire.authority.policy import PolicyPatch
 from broker.wire.authority.root_kind import RootKind
 from broker.wire.base import ErrorReply
 from broker.wire.codec import convert_error_to_reply, encode
@@ -86,14 +80,14 @@ def start_rollover(
         ConflictError: A rollover is in progress, this machine's clock is earlier than the current
             CA's notBefore, or a standby could not be given the next key.
         BadPassphraseError: The passphrase does not unlock the current keys; nothing was created.
-        PolicyRefusedError: An additional name or network is malformed.
+        PolicyRefusedError: An additional name or network is malformed, or voids the limits.
         WithheldError: Another primary may exist.
     """
     core = authority.core
     if caller.request_id in core.waiting:
         core.defer_reply(caller, caller.now_ms + caller.ttl_ms)
         return DEFERRED
-    mesh = _require_rollover_can_start(authority, caller.now_ms, caller.now)
+    mesh = require_can_start(authority, caller.now_ms, caller.now)
     vault = authority.keys.vault
     assert vault is not None
     core.limiter.raise_if_local_auth_locked_out(LIMITER_KEY, caller.now_ms)
@@ -143,7 +137,7 @@ def start_rollover(
 def finish_rollover(
     authority: AuthorityState, batch: Batch, caller: Caller, request: rollover.FinishRollover
 ) -> rollover.RolloverView:
-    """Switch signing to the next CA.
+    """Switch signing to the next CA, and add the domains and networks of `start` to the policy.
 
     Unused invites pin the old root, so a joining host could no longer verify the enrollment
     endpoint. They are revoked, and the reply reports how many.
@@ -152,7 +146,7 @@ def finish_rollover(
         ConflictError: An online member lacks the next root, a key holder lacks the next key, or an
             offline SSH host does not trust the next CA.
     """
-    authority.node.require_active_primary_role()
+    policy = authority.node.require_active_primary_role().policy
     authority.get_unlocked_issuer_or_raise()
     authority.node.require_no_other_primary_possible(caller.now_ms)
     phases.get_next_rollover_phase(_get_rollover_phase(authority), phases.RolloverStep.FINISH)
@@ -185,6 +179,7 @@ def finish_rollover(
         authority.ledger.count_pending_approvals(),
         "would be" if request.dry_run else "were",
     )
+    widened = add_domains_and_networks(policy, *rollover_effects.list_additions(row))
     if request.dry_run:
         return _build_rollover_view(authority, caller.now, effect)
     # Sign the old CA's final bundle, which nodes that are offline now can still verify later.
@@ -193,6 +188,7 @@ def finish_rollover(
         batch.append(facts.InviteRevoked(invite_id), request.operator)
     fact = facts.RolloverFinished(pin=row.pin, retired_pin=row.retiring_pin)
     _record_rollover_step(authority, batch, caller, fact, request.operator)
+    journal_policy_change(batch, policy, widened, request.operator)
     enrollment_secret.reencrypt(authority, batch, key, request.operator)
     log(EventName.CA_ROLLOVER_FINISHED, pin=row.pin, operator=request.operator)
     return _build_rollover_view(authority, caller.now, effect)
@@ -264,9 +260,7 @@ def _get_rollover_phase(authority: AuthorityState) -> rollover.RolloverPhase:
     return "trusting" if row.phase == "trusting" else "switched"
 
 
-def _require_rollover_can_start(
-    authority: AuthorityState, now_ms: Millis, now: UnixSeconds
-) -> MeshRow:
+def require_can_start(authority: AuthorityState, now_ms: Millis, now: UnixSeconds) -> MeshRow:
     mesh = authority.node.require_active_primary_role()
     authority.get_unlocked_issuer_or_raise()
     authority.node.require_no_other_primary_possible(now_ms)
@@ -292,11 +286,7 @@ def _delete_ca_keys_not_in_journal(authority: AuthorityState) -> None:
 def _build_next_ca_profile(
     authority: AuthorityState, mesh: MeshRow, request: rollover.StartRollover
 ) -> CAProfile:
-    extension = PolicyPatch(
-        names=(*mesh.policy.names, *request.names),
-        networks=(*mesh.policy.networks, *request.networks),
-    )
-    permitted = apply_policy_patch(mesh.policy, extension)
+    permitted = add_domains_and_networks(mesh.policy, request.names, request.networks)
     require_additions_limited(mesh.policy, permitted)
     vault = get_stored_ca_or_raise(authority)
     issuing = parse_der_certificate(vault.issuing)
@@ -356,7 +346,7 @@ def _try_to_journal_start(
         return convert_error_to_reply(
             errors.InternalError("cannot create the next CA", hint="see log/broker.log")
         )
-    mesh = _require_rollover_can_start(authority, caller.now_ms, caller.now)
+    mesh = require_can_start(authority, caller.now_ms, caller.now)
     if mesh.pin != outcome.fact.retiring_pin:
         raise errors.ConflictError(
             "the active CA changed while the next CA was being created",
@@ -422,6 +412,7 @@ def _build_rollover_view(
         if row.phase == "switched"
         else _describe_rollover_progress(authority, row, readiness, lacking, ssh_away)
     )
+    domains, networks = rollover_effects.list_additions(row)
     return rollover.RolloverView(
         phase=_get_rollover_phase(authority),
         pin=mesh.pin,
@@ -433,43 +424,15 @@ def _build_rollover_view(
         away=readiness.offline_not_ready[: phases.HOSTS_IN_STATUS_MAX],
         standbys_lacking=lacking,
         ssh_away=ssh_away[: phases.HOSTS_IN_STATUS_MAX],
+        additions=(*domains, *networks),
         **pack(
             detail=detail or progress,
-            outside=_describe_impact_on_external_clients(authority, row),
+            outside=rollover_effects.describe_external_clients(authority.ledger, row),
             ssh=ssh_rollover.describe_next_step(authority.node, row),
-            cut_off=_describe_clients_of_earlier_root(authority, row, now),
+            cut_off=rollover_effects.describe_cut_off(
+                authority.ledger, row.retiring_pin, now, is_switched=row.phase == "switched"
+            ),
         ),
-    )
-
-
-def _describe_clients_of_earlier_root(
-    authority: AuthorityState, row: RolloverRow, now: int
-) -> Wording:
-    """A root's path length allows one cross-certificate below it, so a chain spans one rollover."""
-    earlier = authority.ledger.find_rollover_by_new_root_pin(row.retiring_pin)
-    cross = authority.ledger.get_rollover_cross_certificate(row.retiring_pin)
-    if earlier is None or not cross or find_earliest_not_after(cross) <= now:
-        return ""
-    export = (
-        Command("certmesh ca export --next")
-        if row.phase == "trusting"
-        else Command("certmesh ca export")
-    )
-    return Sentence(
-        t"clients that still trust only the root from before {format_date(earlier.started_at)} "
-        t"(sha256 {group_digits(earlier.retiring_pin[:16])} ...) fail from `finish` on, until "
-        t"they have the new root: {export}"
-    )
-
-
-def _describe_impact_on_external_clients(authority: AuthorityState, row: RolloverRow) -> Wording:
-    """Describe how the rollover affects clients outside the mesh."""
-    cross = authority.ledger.get_rollover_cross_certificate(row.pin)
-    until = format_date(find_earliest_not_after(cross)) if cross else None
-    return phases.describe_impact_on_non_mesh_clients(
-        _get_rollover_phase(authority),
-        until,
-        all_clients_accept=does_root_allow_two_intermediates(row.retiring_root),
     )
 
 

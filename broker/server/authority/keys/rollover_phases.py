@@ -16,7 +16,7 @@ import msgspec
 
 from broker.common.errors import ConflictError
 from broker.common.sentences import Command, Sentence, Wording
-from broker.common.text import abbreviate_list
+from broker.common.text import abbreviate_list, truncate
 from broker.common.units import UnixSeconds
 from broker.wire.authority.rollover import RolloverPhase
 from broker.wire.ids import Host
@@ -33,6 +33,7 @@ OFFLINE_SSH_HOSTS_ADVICE = Sentence(
     t"if you can log in to them without a certificate: "
     t"{Command('certmesh ca rollover finish --force')}"
 )
+VALUES_LENGTH_MAX = 400
 NEXT_KEY = "the next key"
 
 
@@ -246,14 +247,20 @@ def check_no_ssh_host_is_cut_off(offline: tuple[Host, ...]) -> None:
         )
 
 
+def format_values(values: tuple[str, ...]) -> str:
+    """List domains and networks briefly enough for a `Text` field."""
+    return truncate(_format_hosts(values), VALUES_LENGTH_MAX)
+
+
 def describe_impact_on_non_mesh_clients(
-    phase: RolloverPhase, until: str | None, *, all_clients_accept: bool
+    phase: RolloverPhase, until: str | None, *, all_clients_accept: bool, refused: tuple[str, ...]
 ) -> Wording:
     """Describe how a rollover affects browsers, phones and other clients outside the mesh.
 
     `until` is the date the old root expires, if it has cross-signed the next root.
     `all_clients_accept` is true if clients that strictly enforce path length (Go, GnuTLS) also
-    accept the cross-signed chain.
+    accept the cross-signed chain. `refused` are the domains and networks that the new CA signs
+    for, but that the old root excludes.
     """
     switched = phase == "switched"
     export = Command("certmesh ca export") if switched else Command("certmesh ca export --next")
@@ -267,6 +274,13 @@ def describe_impact_on_non_mesh_clients(
             t"browsers, phones and other external clients need the next root {deadline}: {export}"
         )
     summary = f"clients that trust only the old root keep working until {until} or another rollover"
+    if refused:
+        summary = (
+            f"clients that trust only the old root refuse every certificate that includes a name "
+            f"in {format_values(refused)}, and accept the others until {until} or another rollover"
+        )
+    if all_clients_accept and refused:
+        return Sentence(t"{summary}; give the new root to those that need these names: {export}")
     if all_clients_accept:
         return Sentence(t"{summary}; distribute the new root before then: {export}")
     when = "now" if switched else "before `finish`"

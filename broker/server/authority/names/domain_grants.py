@@ -60,13 +60,16 @@ def require_grantable(node: NodeState, domains: Sequence[str], *, held: int = 0)
     public_ranges.require_limited(domains)
     permitted = [name.removeprefix(rules.WILDCARD_PREFIX) for name in mesh.policy.names]
     for domain in domains:
-        if not _is_within(domain, permitted):
+        parent = get_domain(domain)
+        is_private = _is_within(domain, PRIVATE_DOMAINS)
+        is_registrable = not parent or bool(public_ranges.find_public_suffixes([parent]))
+        if not _is_within(domain, permitted) and (is_private or not is_registrable):
             raise NameNotAllowedError(
                 f"the domain {domain} is not allowed by this mesh's policy",
-                hint=t"{rules.REISSUE_REMEDY} --domain {domain}",
+                hint=t"{rules.REISSUE_REMEDY} --domain {domain if is_private else parent}",
             )
-        is_subdomain = _is_within(domain.partition(".")[2], permitted)
-        if not is_subdomain and not _is_within(domain, PRIVATE_DOMAINS):
+        is_subdomain = _is_within(parent, permitted)
+        if not is_subdomain and not is_private:
             raise NameNotAllowedError(
                 f"{domain} is a public domain, in which a name such as mail.{domain} may exist "
                 "outside the mesh",

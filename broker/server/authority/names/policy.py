@@ -197,12 +197,16 @@ def update_from_reissued_ca(policy: Policy, old: bytes, new: bytes) -> Policy:
     """
     before = read_from_name_constraints(old)
     after = read_from_name_constraints(new)
-    permitted = Policy(names=format_permitted_domains(after), networks=after.networks)
-    widened = rules.add_domains_and_networks(
-        policy, *rules.find_names_outside_constraints(permitted, before)
-    )
+    widened = rules.add_domains_and_networks(policy, *list_added_constraints(old, new))
     crl_url = after.crl_url if after.crl_url != before.crl_url else policy.crl_url
     return replace(widened, crl_url=crl_url)
+
+
+def list_added_constraints(old: bytes, new: bytes) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Return the domains and networks that the intermediate `new` permits, and `old` does not."""
+    after = read_from_name_constraints(new)
+    permitted = Policy(names=format_permitted_domains(after), networks=after.networks)
+    return rules.find_names_outside_constraints(permitted, read_from_name_constraints(old))
 
 
 def require_additions_limited(old: Policy, new: Policy) -> None:
