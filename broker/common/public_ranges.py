@@ -10,7 +10,7 @@ import ipaddress
 from collections.abc import Iterable
 
 from broker.common.certfiles import root_limits
-from broker.common.errors import PolicyRefusedError
+from broker.common.errors import MeshError, PolicyRefusedError
 from broker.wire.hostname import normalize_dns_name
 
 _PREFIX_LENGTH_MIN = {
@@ -23,16 +23,21 @@ _PREFIX_LENGTH_MIN = {
 """The internet's unicast ranges, and the largest block in each that one organization can have."""
 
 
-def require_limited(domains: Iterable[str], networks: Iterable[str] = ()) -> None:
-    """Raise `PolicyRefusedError` for a public suffix, or a network that spans many owners."""
+def require_limited(
+    domains: Iterable[str],
+    networks: Iterable[str] = (),
+    *,
+    error: type[MeshError] = PolicyRefusedError,
+) -> None:
+    """Raise `error` for a public suffix, or a network that spans many owners."""
     for domain in find_public_suffixes(domains):
-        raise PolicyRefusedError(
+        raise error(
             f"{domain} is a public suffix: the CA could impersonate everybody's sites under it",
-            hint=f"use your own domain, such as yourname.{domain}, or a private one, such as lan",
+            hint="use a domain that you own, such as example.com, or a private one, such as lan",
             names=(domain,),
         )
     for network in find_vast_networks(networks):
-        raise PolicyRefusedError(
+        raise error(
             f"{network} is a large part of the internet: the CA could impersonate every address "
             "in it",
             hint="use the network that your hosts are in, or single addresses",

@@ -23,7 +23,7 @@ class Exit(IntEnum):
     REFUSED = 7
     """Rejected: policy violation, bad credential, revoked host, closed enrollment or denial."""
     WAITING = 8
-    """Still waiting for the approval of a `join`, or for other nodes."""
+    """Still waiting for the approval of a `join`, for other nodes, or for a rollover."""
     CONFLICT = 9
     """Conflict, or this node is not the primary. Also `cert add`, while it awaits approval."""
     TEMPORARY = 75

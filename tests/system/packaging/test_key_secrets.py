@@ -24,7 +24,7 @@ def site(tmp_path):
 def test_passphrase_opens_the_root_key_after_reboot_upgrade_and_handovers(site):
     def use_root_key(label):
         site.wait_until_healthy()
-        for line in (f"reissue --domain {label}.example", f"request /root/{label}.csr"):
+        for line in (f"reissue --domain {label}.corp", f"request /root/{label}.csr"):
             site.sh("atlas", f"certmesh ca {line} --passphrase-file -", PASSPHRASE)
 
     def promote(name):

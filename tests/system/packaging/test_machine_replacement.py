@@ -106,7 +106,7 @@ def test_first_root_works_after_renumbering_and_replacing_both_key_holders(site)
         site.wait_until_healthy()
         for lost, survivor in (("atlas", "birch"), ("birch", "atlas")):
             replace_machine(site, lost, survivor)
-            add_domain(site, survivor, f"{survivor}.example", kit)
+            add_domain(site, survivor, f"{survivor}.corp", kit)
             check_access(site)
     trying.result()
     assert "403" in answers

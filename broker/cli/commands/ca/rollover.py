@@ -89,6 +89,7 @@ def rollover() -> None:
 @pass_session
 def start(
     ctx: CLIContext,
+    /,
     *,
     passphrase_file: str | None,
     kit_file: str | None,

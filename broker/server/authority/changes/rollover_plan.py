@@ -45,13 +45,12 @@ def plan_rollover(
         return RolloverPlan(outside_root=outside, is_started=True)
     require_can_start(authority, caller.now_ms, caller.now)
     root_key.require_copies(authority, vault, has_kit=True)
-    bundle = authority.node.mesh_view.bundle
     cut_off = effects.describe_cut_off(authority.ledger, mesh.pin, caller.now, is_switched=False)
     return RolloverPlan(
         outside_root=outside,
         inside_root=tuple(value for value in added if value not in outside),
         all_clients_accept=does_root_allow_two_intermediates(vault.root),
-        uses_ssh=bundle is not None and bundle.ssh is not None,
+        uses_ssh=mesh.pin in authority.ledger.list_ssh_authorities(),
         **pack(cut_off=cut_off),
     )
 

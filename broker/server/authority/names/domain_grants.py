@@ -46,7 +46,6 @@ def require_grantable(node: NodeState, domains: Sequence[str], *, held: int = 0)
 
     Raises:
         NameNotAllowedError: A domain is outside the policy or public, or there are too many.
-        PolicyRefusedError: A domain is a public suffix.
         StandbyTooOldError: A standby could not replicate the grant.
     """
     if not domains:
@@ -57,7 +56,7 @@ def require_grantable(node: NodeState, domains: Sequence[str], *, held: int = 0)
             f"a host can have at most {DOMAINS_MAX} domains",
             hint=t"withdraw one first: {Command('certmesh host names HOST --remove-below DOMAIN')}",
         )
-    public_ranges.require_limited(domains)
+    public_ranges.require_limited(domains, error=NameNotAllowedError)
     permitted = [name.removeprefix(rules.WILDCARD_PREFIX) for name in mesh.policy.names]
     for domain in domains:
         parent = get_domain(domain)

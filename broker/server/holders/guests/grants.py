@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from broker.common import public_ranges
 from broker.common.duration import format_duration_floor
-from broker.common.errors import ConflictError, PolicyRefusedError
+from broker.common.errors import ConflictError, NameNotAllowedError, PolicyRefusedError
 from broker.server.authority.names import guest_text, shared_names
 from broker.server.authority.revocation.record import record_revocation
 from broker.server.engine.core.batch import Batch
@@ -104,7 +104,7 @@ def build_new_guest(guests: GuestState, caller: Caller, params: NewGuestParams) 
         created_at=caller.now,
         follows_policy=bool(params.host_id) and not params.lifetime_s,
     )
-    public_ranges.require_limited(guest.below)
+    public_ranges.require_limited(guest.below, error=NameNotAllowedError)
     check_names_allowed_and_unused(guests, guest, (*guest.names, *guest.below), caller.now)
     return guest
 
@@ -143,11 +143,9 @@ def update_names_and_lifetime(
             hint=guest_text.format_command(guests.ledger, changed, "revoke"),
         )
     # Only additions are checked, so that one name that has become invalid cannot block a removal.
-    added = (
-        *(n for n in names if n not in before.names),
-        *(d for d in below if d not in before.below),
-    )
-    public_ranges.require_limited(domain for domain in below if domain not in before.below)
+    added_domains = [domain for domain in below if domain not in before.below]
+    public_ranges.require_limited(added_domains, error=NameNotAllowedError)
+    added = (*(name for name in names if name not in before.names), *added_domains)
     if added:
         check_added_names(guests, caller, changed, added)
     sharings = shared_names.find(guests.node, changed, added, caller.now)

@@ -249,7 +249,7 @@ def test_new_ca_after_rollover_inherits_reissued_name_constraints_and_crl_url(
         True,
         CRL_URL,
     )
-    assert after.root_constraints == ()
+    assert after.root_constraints == before.root_constraints
 
 
 @pytest.mark.long

@@ -29,7 +29,7 @@ def add_domain_and_network_to_policy(mesh: RolloverMesh) -> PolicyView:
     return console.ask(Service.CONSOLE, SetPolicy(patch, "ann"), PolicyView)
 
 
-def test_policy_can_be_widened_after_switch_to_ca_with_wider_constraints(
+def test_policy_is_widened_by_the_switch_to_ca_with_wider_constraints(
     mesh: RolloverMesh,
 ) -> None:
     with pytest.raises(PolicyRefusedError, match="name constraints") as refused:
@@ -41,7 +41,7 @@ def test_policy_can_be_widened_after_switch_to_ca_with_wider_constraints(
     mesh.run(120_000, until=lambda: mesh.status().trusting == mesh.status().members)
     mesh.finish()
     mesh.run(120_000, until=lambda: mesh.status().phase != "trusting")
-    view = add_domain_and_network_to_policy(mesh)
+    view = mesh.primary().ask(Service.CONSOLE, GetPolicy(), PolicyView)
     assert "*.example.org" in view.policy.names
     assert "203.0.113.0/24" in view.permitted_networks
 

@@ -98,14 +98,14 @@ def old_mesh(make_mesh: MakeMesh) -> InProcessMesh:
 def test_kit_adds_a_domain_after_both_machines_were_replaced(mesh: InProcessMesh) -> None:
     replace_primary(mesh, "atlas", "birch", 8)
     replace_primary(mesh, "birch", "atlas", 9)
-    atlas, options = mesh["atlas"], {"domains": ("example.org",)}
+    atlas, options = mesh["atlas"], {"domains": ("corp",)}
     assert (locate(atlas), drill(atlas), remind(atlas)) == ("", "ok", "")
     with pytest.raises(errors.NotFoundError):
         reissue_intermediate(atlas, PASSPHRASE, **options)
     with pytest.raises(errors.BadPassphraseError):
         reissue_intermediate(atlas, "", kit=format_recovery_secret(bytes(32)), **options)
     view = reissue_intermediate(atlas, "", kit=atlas.broker.creation.recovery, **options)
-    assert "*.example.org" in view.permitted_names
+    assert "*.corp" in view.permitted_names
     assert view.pin == atlas.broker.creation.pin
 
 
@@ -184,12 +184,12 @@ def test_handover_and_restart_keep_the_passphrase_copy(mesh: InProcessMesh) -> N
         mesh.run(8_000)
         assert (locate(atlas), locate(mesh["birch"])) == ("atlas", "atlas")
         assert (list_guessable(atlas), list_guessable(mesh["birch"])) == (["ca"], [])
-        reissue_intermediate(atlas, PASSPHRASE, domains=(f"{primary}.example",))
+        reissue_intermediate(atlas, PASSPHRASE, domains=(f"{primary}.corp",))
         mesh.run(3_000)
 
 
 def test_kit_erases_the_passphrase_copy_and_brings_it_back(mesh: InProcessMesh) -> None:
-    atlas, options = mesh["atlas"], {"domains": ("example.org",)}
+    atlas, options = mesh["atlas"], {"domains": ("corp",)}
     with pytest.raises(errors.BadPassphraseError):
         set_access(atlas, erase=True, kit=format_recovery_secret(bytes(32)))
     assert [set_access(atlas, erase=True) for _ in range(2)] == [True, False]
@@ -205,7 +205,7 @@ def test_kit_erases_the_passphrase_copy_and_brings_it_back(mesh: InProcessMesh) 
     with pytest.raises(errors.BadPassphraseError):
         set_access(atlas, passphrase=b"a mistyped passphrase")
     assert [set_access(atlas, passphrase=PASSPHRASE.encode()) for _ in range(2)] == [True, False]
-    assert "*.example.org" in reissue_intermediate(atlas, PASSPHRASE, **options).permitted_names
+    assert "*.corp" in reissue_intermediate(atlas, PASSPHRASE, **options).permitted_names
 
 
 def test_unshared_root_key_is_not_erased(old_mesh: InProcessMesh) -> None:

@@ -16,9 +16,9 @@ FROM_STDIN = ("--passphrase-file", "-")
 
 @pytest.mark.usefixtures("real_broker")
 def test_reissue_adds_a_domain_once(certmesh: Certmesh) -> None:
-    words = ("ca", "reissue", "--domain", "example.com", *FROM_STDIN, "--json")
+    words = ("ca", "reissue", "--domain", "fritz.box", *FROM_STDIN, "--json")
     assert [certmesh(*words, typed=PASSPHRASE).body["reissued"] for _ in range(2)] == [True, False]
-    assert "example.com" in certmesh("ca", "policy", "show").out
+    assert "fritz.box" in certmesh("ca", "policy", "show").out
 
 
 def test_renew_replaces_the_intermediate_and_keeps_the_root(make_mesh, certmesh: Certmesh) -> None:

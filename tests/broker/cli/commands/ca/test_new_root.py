@@ -11,6 +11,7 @@ from broker.server.rules.pki.authority import der_to_pem
 from broker.wire.authority.policy import GetPolicy, PolicyView
 from broker.wire.authority.rollover import RolloverView, StartRollover
 from broker.wire.ids import Service
+from broker.wire.journal.fact_levels import SITE_LISTS_LEVEL
 from tests.support.cli.cli_runner import get_suggested_command, run_cli_on_pseudo_terminal
 from tests.support.cli.real_console import running_console
 from tests.support.mesh import rollover_steps
@@ -143,9 +144,9 @@ def test_other_value_during_the_rollover_is_cured_by_the_hint(real_mesh, certmes
 )
 def test_hint_to_reissue_leads_to_a_cure(real_mesh, certmesh, line: str) -> None:
     words = (*line.split(), "--yes", "--json")
-    options = certmesh(*words).body["hint"].partition("--domain")[1:]
+    options = certmesh(*words).body["hint"].partition("ca reissue")[2].partition(";")[0]
 
-    certmesh("ca", "reissue", *"".join(options).split(), "--yes", *SECRET, typed=PASSPHRASE)
+    certmesh("ca", "reissue", *options.split(), "--yes", *SECRET, typed=PASSPHRASE)
     finish(real_mesh)
 
     cured = certmesh(*words)
@@ -179,6 +180,7 @@ def test_reissue_warns_of_a_narrower_earlier_root(real_mesh, certmesh) -> None:
 
 def test_new_primary_finishes_with_the_values_of_the_former(mesh) -> None:
     mesh.nominate_standby("borea")
+    mesh.levels["borea"] = SITE_LISTS_LEVEL
     mesh.start(names=("example.com",))
     rollover_steps.wait_until_rollover_can_finish(mesh)
     rollover_steps.switch_over_to_borea(mesh)

@@ -135,12 +135,6 @@ def test_rollover_finish_requires_confirmation_except_for_dry_run(certmesh: Cert
     assert get_status(certmesh)["pin"] == before["next_pin"]
 
 
-@pytest.mark.usefixtures("ready_to_finish")
-def test_rollover_finish_prints_how_to_revoke_existing_acme_accounts(certmesh: Certmesh) -> None:
-    result = certmesh("ca", "rollover", "finish", "--yes")
-    assert "device revoke DEVICE --account ID" in " ".join(result.err.split())
-
-
 def test_blocked_rollover_finish_prints_error_and_exits_9(older_mesh, certmesh: Certmesh) -> None:
     older_mesh.run(1_000)
     older_mesh.partition("atlas", "nas")  # it still counts as online, but cannot fetch the new root

@@ -60,7 +60,7 @@ def test_key_from_an_old_backup_serves_every_command(real_mesh, certmesh, kit, h
 
     assert "--kit-file" in birch("ca", "renew").err
     assert birch("ca", "renew", *kit).status == Exit.OK
-    assert birch("ca", "reissue", "--domain", "example.org", *kit, "--json").body["reissued"]
+    assert birch("ca", "reissue", "--domain", "lan", *kit, "--json").body["reissued"]
     assert birch("ca", "request", str(home / "ca.csr"), *kit).status == Exit.OK
     start = ("ca", "rollover", "start", "--passphrase-file", "-", *kit, "--json")
     pin = birch(*start, typed=PASSPHRASE).body["next_pin"]
