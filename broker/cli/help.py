@@ -22,8 +22,8 @@ ADVANCED: Mapping[str, str] = {
     "sync ps ledger completion version "
     "--config --node --quiet --color --no-input --operator --print-request --timeout",
     "init": "--open-enrollment --approval --operator-required --root --root-key "
-    "--qr --root-password-file --request --critical-constraints --crl-url "
-    "--listen --enroll-port --mesh-port --setting",
+    "--constrain-root --unlimited-root --qr --root-password-file --request "
+    "--critical-constraints --crl-url --listen --enroll-port --mesh-port --setting",
     "join": "--totp-file --again --listen --enroll-port --mesh-port --setting",
     "backup restore": "--unsigned --pin --node-name --listen --enroll-port --mesh-port --setting",
     "ca": "slot root-key share-root-key request install rollover destroy",
@@ -220,6 +220,7 @@ EXAMPLES: Mapping[str, Sequence[str]] = {
         "notify add slack https://hooks.slack.com/services/T000/B000/XXXX",
         "notify add smtp smtp://mail.example.org:587 --from ca@example.org --to me@example.org",
     ),
+    "notify decline": ("notify decline", "notify decline --undo"),
     "notify list": ("notify list",),
     "notify test": ("notify test", "notify test ntfy"),
     "events": ("events --follow",),
