@@ -9,7 +9,7 @@ import hashlib
 import re
 from collections.abc import Iterator, Sequence
 from itertools import accumulate
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 from broker.common.errors import BadPassphraseError
 from broker.common.text import abbreviate_list, normalize_whitespace
@@ -40,6 +40,7 @@ class Kit(NamedTuple):
     secret: bytes
     pin: str
 
+    @override
     def __repr__(self) -> str:
         return f"Kit(pin={self.pin!r})"
 

@@ -39,9 +39,9 @@ def decide(
     ctx: CLIContext, service: ServiceFiles, config: ServiceDescription, new: Sequence[str]
 ) -> ServiceDescription:
     """Return `config` with the names to announce, among the `new` ones and those that it has."""
-    saved = service.read_config()
-    before = saved.announced if saved else ()
-    config = replace(config, yielded=saved.yielded if saved else ())
+    saved = service.read_config() or ServiceDescription(config.label)
+    before = saved.announced
+    config = replace(config, yielded=saved.yielded)
     if not (wanted := _list_candidates(service, config, new)):
         return replace(config, announced=before)
     kept = [name for name in wanted if name in before]
@@ -57,16 +57,17 @@ def decide(
     shared = [n for n, answer in (answers or {}).items() if _may_share(ctx, config, n, answer, own)]
     added = (*free, *sorted(shared))
     if answers is not None:
-        held = {name: answer for name, answer in answers.items() if name not in shared}
-        config = replace(config, yielded=tuple(_iter_yielded(config.label, held)))
+        config = replace(config, yielded=tuple(_iter_yielded(config.label, answers, shared)))
     # A name that the certificate has lost is harmless, and no reason to call the service changed.
     return replace(config, announced=(*kept, *added) if added else before)
 
 
-def _iter_yielded(label: str, answers: dict[str, Answer]) -> Iterator[AnnouncedName]:
+def _iter_yielded(
+    label: str, answers: dict[str, Answer], shared: Collection[str]
+) -> Iterator[AnnouncedName]:
     """Yield the names that another machine has. One of Avahi on this host leads to the service."""
     for name, answer in sorted(answers.items()):
-        if strangers := local_names.list_strangers(answer):
+        if name not in shared and (strangers := local_names.list_strangers(answer)):
             address = str(strangers[0]).partition("%")[0]
             yield AnnouncedName(
                 label, name, "taken", address, is_stranger=not answer.is_marked, is_yielded=True
