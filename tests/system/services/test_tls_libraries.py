@@ -94,7 +94,7 @@ def add_lan_to_intermediate(ca: CreatedAuthority) -> bytes:
 
 
 def test_noncritical_name_constraints_are_enforced(verifier: ChainVerifier) -> None:
-    ca = create_test_ca(now=wall_clock_s())
+    ca = create_test_ca(replace(make_ca_profile(), root_kind="unlimited"), now=wall_clock_s())
     assert not has_critical_name_constraints(x509.load_der_x509_certificate(ca.issuing))
     inside, lan = (sign_without_lint(ca, x509.DNSName(name)) for name in (NAME, "web.lan"))
     address = sign_without_lint(ca, x509.IPAddress(ipaddress.ip_address("203.0.113.7")))

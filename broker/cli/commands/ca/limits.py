@@ -11,12 +11,11 @@ PIN_DIGITS_SHOWN = 16
 
 
 def build_intermediate_rows(view: CAInfoView) -> list[tuple[str, str]]:
-    where = "root and intermediate" if view.root_constraints else "intermediate only"
     criticality = "critical" if view.critical_constraints else "not critical"
     return [
         ("names", ", ".join(view.permitted_names) or "none"),
         ("networks", ", ".join(view.permitted_networks) or "none"),
-        ("constraints", f"{where}, {criticality}"),
+        ("constraints", f"the above, on the intermediate; {criticality}"),
         *([("CRL URL", view.crl_url)] if view.crl_url else []),
     ]
 
@@ -32,17 +31,21 @@ def iter_root_rows(view: CAInfoView) -> Iterator[tuple[str, Wording]]:
 
 
 def _describe_root_limit(view: CAInfoView) -> Wording:
-    from broker.common.certfiles import root_limits  # noqa: PLC0415 (imports cryptography, which is slow)
+    from cryptography import x509  # noqa: PLC0415 (takes 0.1 s and few commands need it)
+
+    from broker.common.certfiles import root_limits, x509_fields  # noqa: PLC0415 (as above)
 
     if not view.root_constraints:
         return Sentence(
             t"none: its key can vouch for any website; to limit it: "
             t"{Command('certmesh ca rollover start --limit-root')}"
         )
-    if view.root_kind != "private":
-        return ", ".join(view.root_constraints)
-    public = root_limits.list_public(view.root_constraints)
-    return ", ".join(("private domains and networks", *public))
+    names = view.root_constraints
+    if view.root_kind == "private":
+        names = ("private domains and networks", *root_limits.list_public(names))
+    root = x509.load_pem_x509_certificate(view.root_pem.encode())
+    is_for_tls = x509_fields.get_extension(root, x509.ExtendedKeyUsage) is not None
+    return f"{', '.join(names)}; {'for TLS only' if is_for_tls else 'for any purpose'}"
 
 
 def _describe_earlier_root(root: EarlierRoot) -> str:

@@ -100,6 +100,13 @@ def check_issued_by(child: x509.Certificate, parent: x509.Certificate) -> None:
         raise ValueError(NOT_SIGNED_BY_ROOT) from None
 
 
+def check_is_intermediate_of(issuing: x509.Certificate, root: x509.Certificate) -> None:
+    """Raise `ValueError` unless `root` signed `issuing` for a key other than its own."""
+    check_issued_by(issuing, root)
+    if issuing.public_key() == root.public_key():
+        raise ValueError("it has the root's key")
+
+
 def get_subject_key_identifier(der: bytes) -> bytes:
     """Return a CA certificate's subject key identifier, which is the AKI of what it signs.
 

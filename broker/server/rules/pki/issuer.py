@@ -27,7 +27,7 @@ from broker.common.errors import InternalError, LedgerDamagedError
 from broker.server.rules.pki import profile
 from broker.server.rules.pki.chain import (
     check_is_ca,
-    check_issued_by,
+    check_is_intermediate_of,
     convert_to_naive_utc_datetime,
     convert_to_utc_datetime,
     get_p256_public_key,
@@ -213,7 +213,7 @@ def _verify_issuing_certificate(root: bytes, issuing: bytes) -> x509.Certificate
     certificate = parse_der_certificate(issuing)
     check_is_ca(root_certificate)
     check_is_ca(certificate)
-    check_issued_by(certificate, root_certificate)
+    check_is_intermediate_of(certificate, root_certificate)
     return certificate
 
 

@@ -24,7 +24,7 @@ from broker.common.errors import KeyRejectedError, MeshError
 from broker.server.rules.pki.authority import compute_sha256_fingerprint
 from broker.server.rules.pki.chain import (
     check_is_ca,
-    check_issued_by,
+    check_is_intermediate_of,
     check_validity_period,
     parse_der_certificate,
 )
@@ -201,7 +201,7 @@ def _find_ca_certificate_problems(material: PlaintextCAKeyMaterial, now: int) ->
         ("root certificate", lambda: check_is_ca(root)),
         ("root certificate", lambda: check_validity_period(root, now)),
         ("issuing certificate", lambda: check_is_ca(issuing)),
-        ("issuing certificate", lambda: check_issued_by(issuing, root)),
+        ("issuing certificate", lambda: check_is_intermediate_of(issuing, root)),
         ("issuing certificate", lambda: read_issuer_constraints(issuing)),
         ("issuing certificate", lambda: check_validity_period(issuing, now)),
         ("issuing key", lambda: _check_key_matches_certificate(material.issuing_key, issuing)),

@@ -95,7 +95,7 @@ def test_limited_root_and_its_cross_certificate_permit_the_whole_policy(mesh):
     assert [root.kind for root in view.earlier_roots] == ["private", "unlimited"]
     assert view.earlier_roots[-1].pin == old.pin
     assert view.unlimited_cross_signers == ()
-    assert "example.org" in format_rows(view)
+    assert "example.org, 2001:db8:1::/48; for TLS only" in format_rows(view)
     assert "any website" in format_rows(view)
 
 

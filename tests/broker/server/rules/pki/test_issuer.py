@@ -73,7 +73,7 @@ def test_issuer_open_rejects_garbage_input(part: str) -> None:
 
 def test_issuer_open_rejects_root_as_issuing_certificate() -> None:
     created = authority()
-    with pytest.raises(LedgerDamagedError, match="name constraints"):
+    with pytest.raises(LedgerDamagedError, match="root's key"):
         Issuer.open(root=created.root, issuing=created.root, issuing_key=created.root_key)
 
 

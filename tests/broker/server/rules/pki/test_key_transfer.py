@@ -278,7 +278,7 @@ def test_issuing_certificate_from_another_root_is_rejected(
 
 def test_root_used_as_issuing_certificate_is_rejected(material: PlaintextCAKeyMaterial) -> None:
     keys = {"issuing": authority().root, "issuing_key": authority().root_key}
-    assert "no name constraints" in _verify_and_get_rejection_detail(replace(material, **keys))
+    assert "root's key" in _verify_and_get_rejection_detail(replace(material, **keys))
 
 
 @pytest.mark.parametrize(("ca_root", "ca_issuing"), [(True, False), (False, True)])
