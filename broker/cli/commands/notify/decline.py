@@ -7,13 +7,14 @@ from broker.cli.node import shared_settings
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.common import path_checks
 from broker.common.errors import ConflictError
-from broker.common.sentences import Command
+from broker.common.sentences import on_host
 
 
 @click.command(cls=CommandWithGlobalOptions)
 @click.option("--undo", is_flag=True, help="Show the reminder again while there is no target.")
+@shared_settings.local_option
 @pass_session
-def decline(ctx: CLIContext, *, undo: bool) -> None:
+def decline(ctx: CLIContext, *, undo: bool, local: bool) -> None:
     """Stop the reminder in `status` that nobody would be alerted.
 
     Use this if you watch the mesh in another way, such as with Prometheus. It applies to every key
@@ -23,10 +24,10 @@ def decline(ctx: CLIContext, *, undo: bool) -> None:
     if not path_checks.exists(ctx.paths.authority):
         raise ConflictError(
             "only the primary and the standbys show the reminder; nothing was changed",
-            hint=Command(f"certmesh notify decline{' --undo' if undo else ''}", on="the primary"),
+            hint=on_host("the primary", "repeat this command"),
         )
     values = {"notify.declined": None if undo else True}
-    change = shared_settings.change(ctx, "no-alerts", values, local=False)
+    change = shared_settings.change(ctx, "no-alerts", values, local=local)
     if ctx.json:
         result = {"declined": not undo, "changed": change.changed, "holders": change.holders}
         ctx.screen.print_json("notify-decline", result)

@@ -37,11 +37,12 @@ def test_declining_ends_the_reminder_until_it_is_undone(certmesh):
 
 
 @pytest.mark.usefixtures("real_mesh")
-def test_undo_on_a_stopped_node_overrides_the_mesh(certmesh, monkeypatch):
+def test_local_undo_overrides_the_mesh(certmesh):
     certmesh("notify", "decline")
-    monkeypatch.setattr("broker.cli.node.shared_settings.fetch_view", lambda *_, **__: None)
-    result = certmesh("notify", "decline", "--undo", "--json")
+    result = certmesh("notify", "decline", "--undo", "--local", "--json")
     assert (result.status, result.body["changed"], result.body["holders"]) == (Exit.OK, True, [])
+    setting = certmesh("config", "show", "--json").body["settings"]["notify.declined"]
+    assert setting["value"] is False
 
 
 def test_member_is_sent_to_the_primary(member_home, certmesh):
