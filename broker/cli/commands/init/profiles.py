@@ -27,7 +27,6 @@ DEFAULT_PROFILE: Profile = "my-team"
 """What a script gets that chooses no profile."""
 GUIDED_PROFILE = replace(PROFILES["just-me"], approval=True)
 """What a person gets who chooses no profile. If they turn codes on, each join needs approval."""
-INVITE_ONLY = GUIDED_PROFILE
 PROFILE_FIELDS = ("enrollment_open", "approval", "operator_required", "unattended")
 
 

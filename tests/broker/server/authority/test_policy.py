@@ -21,9 +21,11 @@ from broker.server.subsystems import build_subsystems
 from broker.wire.authority.policy import GetPolicy, PolicyPatch, PolicyView, SetPolicy
 from broker.wire.hosts.approval import ApprovalView, DecideApproval
 from broker.wire.hosts.enrollment import (
+    EnrollmentView,
     IssuedCertificateChain,
     JoinAnswer,
     PollPendingJoinRequest,
+    SetTOTPEnrollmentOpen,
 )
 from broker.wire.hosts.renewal import RenewalAnswer, RenewCallerCertificate
 from broker.wire.ids import Service
@@ -217,6 +219,15 @@ def test_policy_change_warns_about_conflicting_node_settings(broker: InProcessBr
     assert any("certmesh enrollment close" in text for text in profile.warnings)
     assert set_policy(broker, dry_run=True, leaf_lifetime_s=20 * DAY_S).warnings
     assert get_policy(broker).warnings == ()
+
+
+@pytest.mark.parametrize("is_open", [False, True])
+def test_change_of_profile_neither_changes_nor_questions_enrollment(home: Path, is_open) -> None:
+    broker = InProcessBroker.create_with_new_mesh(home)
+    broker.ask(Service.CONSOLE, SetTOTPEnrollmentOpen(is_open, "ann"), EnrollmentView)
+    warnings = set_policy(broker, profile="my-team").warnings
+    assert not any("certmesh enrollment" in text for text in warnings)
+    assert broker.ledger.mesh().enrollment_open is is_open
 
 
 def test_just_me_profile_allows_approval_without_operator_name(home: Path) -> None:

@@ -162,8 +162,8 @@ def test_init_with_just_me_profile_still_configures_the_approval_queue(
         ((), "just-me", False, False),
         (("--open-enrollment",), "just-me", True, True),
         (("--qr",), "just-me", False, True),
-        (("--yes",), "my-team", False, True),
-        (("--profile", "my-team"), "my-team", False, True),
+        (("--yes",), "my-team", False, False),
+        (("--profile", "my-team"), "my-team", False, False),
     ],
 )
 def test_init_on_a_terminal_admits_only_invited_hosts_unless_asked(
@@ -174,7 +174,8 @@ def test_init_on_a_terminal_admits_only_invited_hosts_unless_asked(
     assert status == Exit.OK, shown
     opened, policy = read_enrollment_and_policy(home)
     assert (policy.profile, opened, policy.approval) == (profile, is_open, True)
-    assert (b"TOTP" in shown, b"profile " in shown) == (shows_key, shows_key)
+    assert (b"TOTP" in shown) == shows_key
+    assert (b"profile " in shown) == (is_open or profile == "my-team")
     assert b"passphrase" in shown
     assert b"recovery" in shown
 
