@@ -200,8 +200,7 @@ def _build_status_view(
         and primary.host not in status.node.deployments.held_by,
         older_key_holders=host_releases.list_key_holders_before(status.node, "0.6.0"),
         features=tuple(name for name, is_on in features.items() if is_on),
-        needs_alert_target=mesh is not None
-        and standby_differences.needs_alert_target(status.sharing),
+        needs_alert_target=standby_differences.needs_alert_target(status.sharing),
     )
 
 
