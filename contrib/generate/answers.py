@@ -201,6 +201,7 @@ ANSWERS: dict[str, Shape] = {
             "reporters": list[str],
         },
     ),
+    "notify-decline": (None, {"declined": bool, "changed": bool, "holders": list[str]}),
     "notify-remove": (None, {"target": str, "changed": bool, "holders": list[str]}),
     "cert-inspect": (None, {"items": list[Description]}),
     "config-set": (None, SETTINGS_CHANGE),
