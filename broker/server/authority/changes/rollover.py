@@ -28,7 +28,10 @@ from broker.server.authority.keys import (
     root_key,
 )
 from broker.server.authority.keys import rollover_phases as phases
-from broker.server.authority.keys.cross_certificate_status import external_chain_limits_path_length
+from broker.server.authority.keys.cross_certificate_status import (
+    external_chain_limits_path_length,
+    find_domain_that_all_cas_permit,
+)
 from broker.server.authority.keys.rollover_keys import has_ca_key, require_next_ca_wrapping_key
 from broker.server.authority.keys.state import AuthorityState
 from broker.server.authority.keys.vault import INACTIVE_PIN_DIGITS
@@ -110,6 +113,7 @@ def start_rollover(
         has_path_limit,
         request.without_kit,
         shares_root_key=bool(authority.ledger.list_shared_root_keys(mesh.pin)),
+        domain=find_domain_that_all_cas_permit(authority),
     )
 
     def create_ca() -> NextCAResult:
