@@ -272,7 +272,7 @@ def test_postgresql_reload_serves_renewal_and_keeps_sessions(
         assert query("select 42 + 1;") == "43"
         with database.session(node, "postgres", "postgres") as namesake:
             assert namesake("select 1;") == ""
-        assert 'no match in usermap "certmesh"' in (workdir / "postgres.log").read_text()
+        assert 'no match in usermap "mesh"' in (workdir / "postgres.log").read_text()
 
 
 def test_documented_hook_is_valid_settings() -> None:
