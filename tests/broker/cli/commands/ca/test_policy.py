@@ -132,7 +132,7 @@ def test_policy_set_with_unchanged_values_sends_only_dry_run(
 
 @pytest.mark.usefixtures("real_broker")
 def test_rejected_policy_prints_hint_and_exits_7(certmesh: Certmesh) -> None:
-    words = ("ca", "policy", "set", "names=*.internal,*.local,*.example.com", "--json")
+    words = ("ca", "policy", "set", "names=*.internal,*.local,*.lan", "--json")
     result = certmesh(*words)
     assert result.status == Exit.REFUSED
     advice = (*get_suggested_command(result), "--passphrase-file", "-")
