@@ -158,7 +158,7 @@ def test_later_site_outlives_the_first_on_a_fresh_proxy(host, proxy):
     host.run(f"certmesh cert edit {first} --unset backend --yes")
     assert host.visit(f"https://{first}.local")[0] == 0
     assert host.has(f"/etc/ssl/certmesh/{first}/key.pem")
-    host.run(f"certmesh cert edit {first} --backend 3001 --yes")
+    host.run(f"certmesh cert edit {first} --backend 3001 --allow everyone --yes")
     assert fetch_echo(host, f"{first}.local")["port"] == 3001
 
 
