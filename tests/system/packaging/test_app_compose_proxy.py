@@ -25,6 +25,7 @@ CADDY_OPTIONS = "{\nauto_https disable_certs\nskip_install_trust\n}\n"
 """Caddy must neither ask a public CA nor install a root of its own."""
 CADDYFILE = "/srv/office/caddy/Caddyfile"
 RELOAD_CADDY = "caddy reload --force --config /etc/caddy/Caddyfile"
+RELOAD_OFFICE = f"cd /srv/office; docker compose exec -T caddy {RELOAD_CADDY} </dev/null"
 
 
 @pytest.fixture(scope="module")
@@ -105,7 +106,7 @@ def test_pasted_protection_refuses_a_revoked_phone_also_after_a_reboot(site):
     def require_protection():
         assert visit(site, "photos", "anna") == (200, "photos")
         assert visit(site, "photos", "ben")[0] == 403
-        assert visit(site, "photos")[0] == 0
+        assert visit(site, "photos")[0] == 403
         assert visit(site, "wiki") == (200, "wiki")
         return True
 
@@ -115,15 +116,20 @@ def test_pasted_protection_refuses_a_revoked_phone_also_after_a_reboot(site):
         paste(site, f"certmesh device make {phone} --use client -o /root/{phone}.pem")
 
     options = "--for caddy --site photos.home.arpa --backend photos:80 --allow anna,ben"
-    refusal = paste(site, f"certmesh trust check --enable {options}", Exit.CONFLICT)
+    check = f"certmesh trust check --enable {options}"
+    assert "strict_sni_host" in paste(site, check, Exit.CONFLICT).stderr
+    chosen = CADDY_OPTIONS.replace("{\n", "{\nservers {\nstrict_sni_host insecure_off\n}\n")
+    site.write(CADDYFILE, chosen + format_open_site("wiki") + format_open_site("photos"))
+    site.shell(RELOAD_OFFICE)
+    refusal = paste(site, check, Exit.CONFLICT)
     assert not refusal.stdout
     command = re.search(r"certmesh trust check .*", refusal.stderr)
     assert command, refusal.stderr
     done = paste(site, command[0])
     block = done.stdout
     assert "replace it" in done.stderr
-    site.write(CADDYFILE, CADDY_OPTIONS + format_open_site("wiki") + block)
-    site.shell(f"cd /srv/office; docker compose exec -T caddy {RELOAD_CADDY} </dev/null")
+    site.write(CADDYFILE, chosen + format_open_site("wiki") + block)
+    site.shell(RELOAD_OFFICE)
     assert visit(site, "photos", "ben") == (200, "photos")
     findings = site.ask("certmesh", "doctor")["findings"]
     of_site = [one for one in findings if "photos.home.arpa:443" in one["detail"]]

@@ -185,7 +185,7 @@ def test_public_site_admits_a_phone_without_the_root_until_it_is_revoked(site):
 
     visit = f"curl -so /dev/null -w '%{{http_code}}' --cacert {FACTORY} https://{PUBLIC_NAME}"
     eventually(lambda: site.shell(f"{visit} --cert {phone}") == "200")
-    assert site.host.run("sh", "-c", visit).returncode != 0
+    assert site.shell(visit) == "403"
     eventually(lambda: "enforces the newest CRL" in site.host.run(*MEMBER, "doctor").stdout)
     site.revoke("phone", label)
     eventually(lambda: site.shell(f"{visit} --cert {phone}") == "403")

@@ -400,7 +400,7 @@ def test_site_survives_leaving_rejoining_and_a_purge(host):
     invite = host.site.ask(*PRIMARY, "invite", "create", "nas")["invite"]
     host.run(f"certmesh join {invite} --node-name nas --listen 127.0.0.3 --yes")
     host.run("certmesh up --timeout 3m")
-    assert [one["state"] for one in list_site_findings(host)] == ["warn"]
+    assert [one["state"] for one in list_site_findings(host)] == ["fail"]
     grant(host, "last")
     host.run(line)
     assert host.ask("certmesh cert renew last")["renewed"]
