@@ -62,15 +62,19 @@ def is_accepted(root: bytes, issued, directory) -> bool:
     return subprocess.run(command, cwd=directory, capture_output=True, check=False).returncode == 0
 
 
-def test_nothing_changes_without_a_confirmation(real_mesh, certmesh) -> None:
+def test_script_must_confirm_the_rollover(real_mesh, certmesh) -> None:
+    result = certmesh(*ADD, *SECRET, typed=PASSPHRASE)
+    assert (result.status, real_mesh.status().phase) == (Exit.USAGE, "none")
+
+
+def test_declining_at_a_terminal_changes_nothing(real_mesh, certmesh) -> None:
     before = get_allowed(real_mesh)
     words = (*ADD, "--domain", "lan")
 
-    script = certmesh(*words, *SECRET, typed=PASSPHRASE)
     home = str(real_mesh["atlas"].broker.paths.home)
     status, shown = run_cli_on_pseudo_terminal(("--home", home, *words), b"n\n")
 
-    assert (script.status, status) == (Exit.USAGE, Exit.FAILED)
+    assert status == Exit.FAILED
     assert shown.index(b"needs the new root") < shown.index(b"[y/N]")
     assert b"passphrase" not in shown
     assert (real_mesh.status().phase, get_allowed(real_mesh)) == ("none", before)
