@@ -33,7 +33,7 @@ fetch_mbedtls_current() {
 
 fetch_rustls() {
     command -v cargo >/dev/null || missing "The rustls client is built with cargo. Install Rust."
-    cargo install --quiet --locked --debug --force --target-dir "$PWD" --root "$place/$part" \
+    cargo install --quiet --debug --force --target-dir "$PWD" --root "$place/$part" \
         --path "$checkout/tests/support/services/rustls_client"
 }
 
