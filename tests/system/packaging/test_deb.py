@@ -121,7 +121,7 @@ def test_ca_is_restored_after_a_purge_with_the_printed_command(
     sh(f"umask 077; (seq 5000; echo 'my kit: {created['recovery']}, keep it') >/root/notes")
     sh(f"{restore} --kit-file /root/notes --yes; certmesh up --timeout 3m")
     assert json.loads(sh("certmesh ca show --json"))["pin"] == created["pin"]
-    sh("certmesh device make phone --use client -o /root/phone.p12")
+    sh("certmesh --operator ann device make phone --use client -o /root/phone.p12")
     assert sh(f"{delete}; ls -A /var/backups/certmesh") == ""
 
 
