@@ -36,11 +36,9 @@ def measure() -> list[BenchmarkResult]:
     first = statistics.median(adds[FEW + 1 - ROUNDS : FEW + 1])
     shares = [100 * one / (INTERVAL_MS / 1000) for one in inspections]
     return [
+        summarize_samples("site_add_ratio", [one / first for one in adds[-ROUNDS:]], "", at_most=3),
         summarize_samples(
-            "site_add_growth", [one / first for one in adds[-ROUNDS:]], "", at_most=3
-        ),
-        summarize_samples(
-            "site_doctor_growth", [one / statistics.median(few) for one in many], "", at_most=3
+            "site_doctor_ratio", [one / statistics.median(few) for one in many], "", at_most=3
         ),
         summarize_samples("site_inspection_cpu", shares, "%", at_most=0.5),
     ]

@@ -51,6 +51,11 @@ FLEET = {
     "fleet_handover_cpu": "The same while every member fetches a new trust bundle",
     "fleet_failed_heartbeats": "Failed heartbeats",
 }
+SITES = {
+    "site_add_ratio": "CPU time of `cert add --allow`, relative to a host with 5 sites",
+    "site_doctor_ratio": "The same for `doctor`",
+    "site_inspection_cpu": "Share of one core for the regular inspection",
+}
 REGRESSION_CHECKS = (
     "list_check_ratio",
     "container_memory_ratio",
@@ -76,6 +81,7 @@ TABLES = {
     "rate-figures": RATES,
     "disk-figures": DISK,
     "copy-figures": COPIES,
+    "site-figures": SITES,
     "fleet-figures": FLEET,
 }
 ROLE_FIGURES = ("memory", "cpu", "written")
