@@ -5,6 +5,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, override
 
+from msgspec.structs import replace
+
 from broker.client.protocol import error_from_fault
 from broker.common.clock import wall_clock_s
 from broker.common.errors import MeshError, NotAMemberError, PeerUnreachableError
@@ -188,7 +190,7 @@ class RolloverMesh(InProcessMesh):
         note = ReportOwnCertificate(
             True, serial, wall_clock_s(), not_after, "installed", "", roots, issuing=issuing
         )
-        node.ask(Service.RENEWAL, note, Ack)
+        node.ask(Service.RENEWAL, replace(note, deployments=node.deployments), Ack)
 
     def get_trusted_root_fingerprints(self, node: InProcessNode) -> tuple[str, ...]:
         """Return the fingerprints of the trusted roots in the node's membership file."""

@@ -13,7 +13,7 @@ from broker.server.authority.keys.state import AuthorityState
 from broker.server.authority.signing.trust import get_locally_trusted_root_fingerprints
 from broker.server.engine.peers.presence import compute_heartbeat_interval_ms
 from broker.server.ledger.features.rollover import MemberIssuerRow
-from broker.server.ledger.queries.inventory import GUEST_KINDS, CertificateFilter
+from broker.server.ledger.queries.inventory import GUEST_KINDS, CertificateFilter, InventoryRow
 from broker.server.ledger.rows import MemberRow, RolloverRow
 from broker.server.rules.pki.chain import get_subject_key_identifier, was_leaf_issued_by_key_id
 from broker.wire.ids import Host
@@ -143,12 +143,29 @@ def format_guests_on_old_ca(authority: AuthorityState, row: RolloverRow, now: Un
     key_id = get_subject_key_identifier(row.retiring_issuing)
     old = CertificateFilter(kinds=GUEST_KINDS, state="active", valid_at=now, issuer_key_id=key_id)
     certificates = authority.ledger.list_certificates(old, GUESTS_LISTED_MAX + 1)
+    certificates += _list_replaced_but_deployed(authority, old, now)
     serving = authority.ledger.list_guests_serving_cert_from_issuer(
         key_id, now, GUESTS_LISTED_MAX + 1
     )
     names = tuple(dict.fromkeys((*(certificate.holder for certificate in certificates), *serving)))
     more = " and more" if len(names) > GUESTS_LISTED_MAX else ""
     return ", ".join(names[:GUESTS_LISTED_MAX]) + more
+
+
+def _list_replaced_but_deployed(
+    authority: AuthorityState, old: CertificateFilter, now: UnixSeconds
+) -> list[InventoryRow]:
+    """Return those of the `old` certificates that a service has not given up for its renewal."""
+    deployments = authority.node.deployments
+    watched = set(deployments.list_watched_members(now))
+    return [
+        row
+        for (member_id, _), serial in deployments.list_deployed_serials().items()
+        if member_id in watched
+        for row in authority.ledger.list_certificates(
+            replace(old, state="superseded", serial=serial), 1
+        )
+    ]
 
 
 def explain_why_old_ca_is_not_retired(

@@ -6,6 +6,7 @@ loses connectivity.
 
 import pytest
 from cryptography import x509
+from msgspec.structs import replace
 
 from broker.common.errors import (
     BadPassphraseError,
@@ -29,6 +30,7 @@ from broker.wire.hosts.roster import (
 )
 from broker.wire.ids import Service
 from broker.wire.journal.facts import RolloverFinished
+from tests.support.mesh import deployment_reports
 from tests.support.mesh.in_process_broker import make_csr
 from tests.support.mesh.in_process_mesh import InProcessNode
 from tests.support.mesh.rollover_mesh import (
@@ -341,6 +343,19 @@ def test_old_ca_is_not_retired_until_guest_certificates_are_reissued_by_the_new_
     assert (mesh.status().phase, mesh.status().lacking) == ("switched", ())
     assert "its certificates: tv;" in mesh.status().detail
     issue_guest_certificate()
+    wait_until_old_ca_is_retired(mesh)
+
+
+def test_old_ca_is_not_retired_while_a_service_serves_its_replaced_certificate(mesh) -> None:
+    atlas = mesh["atlas"]
+    atlas.deployments = (replace(deployment_reports.issue(mesh, "atlas"), state="stale"),)
+    start_rollover(mesh)
+    mesh.finish()
+    renewed = deployment_reports.issue(mesh, "atlas")
+    mesh.run(120_000)
+    assert (mesh.status().phase, "wiki" in mesh.status().detail) == ("switched", True)
+    atlas.deployments = (renewed,)
+    mesh.install_and_report_certificate(atlas, mesh.issued["atlas"])
     wait_until_old_ca_is_retired(mesh)
 
 
