@@ -66,7 +66,7 @@ def format_secret(secret: bytes) -> str:
     """
     if len(secret) != SECRET_BYTES:
         raise ValueError(f"a recovery secret must be {SECRET_BYTES} bytes long")
-    letters = _encode(secret)
+    letters = base64.b32encode(secret).decode().rstrip("=") + _compute_checksum(secret)
     starts = range(0, len(letters), GROUP_CHARACTERS)
     return "-".join(letters[start : start + GROUP_CHARACTERS] for start in starts)
 
@@ -107,11 +107,10 @@ def _iter_runs(text: str, pattern: re.Pattern[str]) -> Iterator[_Run]:
 
 def _decode_all(runs: Sequence[_Run]) -> dict[bytes, list[int]]:
     """Return each valid secret with the places where it starts."""
-    found: dict[bytes, list[int]] = {}
+    starts: dict[str, list[int]] = {}
     for run in runs:
-        if secret := _decode(run.letters.translate(_LOOKALIKES)):
-            found.setdefault(secret, []).append(run.start)
-    return found
+        starts.setdefault(run.letters.translate(_LOOKALIKES), []).append(run.start)
+    return {secret: starts[letters] for letters in starts if (secret := _decode(letters))}
 
 
 def _explain_absence(text: str, grouped: Sequence[_Run]) -> BadPassphraseError:
@@ -140,17 +139,18 @@ def _find_pin(text: str, starts: Sequence[int]) -> str:
     return "".join(_WORD.findall(min(near)[2])).lower() if near else ""
 
 
-def _encode(secret: bytes) -> str:
+def _compute_checksum(secret: bytes) -> str:
     digest = hashlib.sha256(CHECK_LABEL + secret).digest()[:CHECK_BYTES]
-    checksum = base64.b32encode(digest).decode()[:GROUP_CHARACTERS]
-    return base64.b32encode(secret).decode().rstrip("=") + checksum
+    return base64.b32encode(digest).decode()[:GROUP_CHARACTERS]
 
 
 def _decode(letters: str) -> bytes | None:
     """Decode a base32 secret; return None if it is invalid or its checksum is wrong."""
+    # The last character encodes one bit of the secret; its other bits must be zero.
+    if letters[SECRET_CHARACTERS - 1] not in "AQ":
+        return None
     try:
         secret = base64.b32decode(letters[:SECRET_CHARACTERS] + "====")
     except ValueError:
         return None
-    # The last character encodes one bit of the secret; its other bits must be zero.
-    return secret if _encode(secret) == letters else None
+    return secret if letters.endswith(_compute_checksum(secret)) else None

@@ -11,6 +11,7 @@ from cryptography.hazmat.primitives.hpke import AEAD, KDF, KEM, Suite
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from broker.common import kit_text
+from broker.wire.authority.root_key import KIT_LENGTH_MAX
 
 RECOVERY_BYTES = kit_text.SECRET_BYTES
 KEY_LABEL = b"certmesh recovery key 1"
@@ -22,8 +23,11 @@ def format_recovery_secret(secret: bytes) -> str:
 
 
 def parse_recovery_secret(text: str) -> bytes:
-    """Return the secret of the kit in `text`, or raise `BadPassphraseError`."""
-    return kit_text.parse(text).secret
+    """Return the secret of the kit in `text`, or raise `BadPassphraseError`.
+
+    Only the CLI searches long notes. It sends the kit alone.
+    """
+    return kit_text.parse(text[:KIT_LENGTH_MAX]).secret
 
 
 def derive_recovery_private_key(secret: bytes) -> X25519PrivateKey:

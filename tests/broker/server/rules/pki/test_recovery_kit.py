@@ -4,6 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from broker.common import kit_text
 from broker.common.errors import BadPassphraseError
 from broker.server.rules.pki.recovery_kit import (
     derive_recovery_public_key,
@@ -102,7 +103,7 @@ SECOND = " ".join(GROUPS[7:])
     ids=lambda text: text[:12],
 )
 def test_secret_is_found_as_people_keep_it(text: str) -> None:
-    assert parse_recovery_secret(text) == KEPT
+    assert kit_text.parse(text).secret == KEPT
 
 
 def test_typo_inside_notes_is_reported_as_typo() -> None:
