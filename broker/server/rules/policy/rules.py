@@ -10,12 +10,12 @@ own domain, so that no member can impersonate another.
 
 import ipaddress
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 import msgspec
 from msgspec.structs import asdict, replace
 
-from broker.common import sentences
+from broker.common import public_ranges, sentences
 from broker.common.certfiles.root_limits import PRIVATE_DOMAINS, PRIVATE_NETWORKS
 from broker.common.display.example_domain import choose_example_domain
 from broker.common.duration import format_duration_floor
@@ -153,7 +153,7 @@ def _advise_on_disallowed_sans(
         if is_permitted_san(base, names=policy.names, networks=policy.networks):
             continue
         if _is_dotted_name(base):
-            domains.append(_suggest_domain_to_allow(base))
+            domains.append(base)
         elif base == san and hostname.is_dns_name(san):
             advice.append(
                 f"a name needs a domain, such as {san}.{get_example_domain(policy, domain)}"
@@ -161,7 +161,7 @@ def _advise_on_disallowed_sans(
         elif base == san:
             networks.append(_suggest_network_to_allow(san))
     if domains or networks:
-        options = format_domain_and_network_options(domains, networks)
+        options = format_domain_and_network_options(_suggest_domains(domains), networks)
         advice.append(Sentence(t"{remedy} {options}"))
     return sentences.join("; ", dict.fromkeys(advice)).cut(NOTE_LENGTH_MAX)
 
@@ -170,17 +170,25 @@ def _is_dotted_name(text: str) -> bool:
     return "." in text and hostname.is_dns_name(text)
 
 
-def _suggest_domain_to_allow(name: str) -> str:
-    """Return the private domain that `name` is in, or else `name` itself.
+def _suggest_domains(names: Sequence[str]) -> Iterator[str]:
+    """Yield the private domain that each name is in, or else its parent.
 
-    The parent of any other name may belong to strangers, as `com` and `duckdns.org` do.
+    A public domain can take a new root, which should cover the name's siblings too. A parent that
+    belongs to strangers, as `com` and `duckdns.org` do, gives way to the name itself.
     """
-    return next((domain for domain in PRIVATE_DOMAINS if name.endswith(f".{domain}")), name)
+    parents = [name.partition(".")[2] for name in names]
+    suffixes = public_ranges.find_public_suffixes(parents)
+    for name, parent in zip(names, parents, strict=True):
+        private = (domain for domain in PRIVATE_DOMAINS if name.endswith(f".{domain}"))
+        yield next(private, name if parent in suffixes else parent)
 
 
 def _suggest_network_to_allow(address: str) -> str:
     private = (net for net in PRIVATE_NETWORKS if filter_addresses_in_networks([address], [net]))
-    return next(private, address.partition("%")[0])
+    single = ipaddress.ip_address(address.partition("%")[0])
+    is_in_subnet = isinstance(single, ipaddress.IPv6Address) and single.is_global
+    public = ipaddress.ip_network((single, 64), strict=False) if is_in_subnet else single
+    return next(private, str(public))
 
 
 def format_domain_and_network_options(names: Iterable[str], networks: Iterable[str]) -> str:

@@ -43,7 +43,7 @@ def test_check_names_reports_every_san_outside_policy() -> None:
     assert "bank.example.com" in caught.value.detail
     assert "8.8.8.8" in caught.value.detail
     assert "nas.home.internal" not in caught.value.detail
-    assert caught.value.hint.endswith("ca reissue --domain bank.example.com --network 8.8.8.8")
+    assert caught.value.hint.endswith("ca reissue --domain example.com --network 8.8.8.8")
     require_sans_allowed(
         POLICY, DOMAIN, ["nas.home.internal", "nas.local", "192.168.4.7", "fd00::7"]
     )
@@ -259,6 +259,9 @@ def test_grace_period_longer_than_certificate_lifetime_produces_warning() -> Non
         ("my_app.home.arpa", "cannot contain '_'"),
         ("proxmox", f"such as proxmox.{DOMAIN}"),
         ("nas.fritz.box", "ca reissue --domain fritz.box"),
+        ("wiki.home.example.com", "ca reissue --domain home.example.com"),
+        ("example.co.uk", "ca reissue --domain example.co.uk"),
+        ("2a02:1:2:3::4", "ca reissue --network 2a02:1:2:3::/64"),
         ("me.duckdns.org", "ca reissue --domain me.duckdns.org"),
     ],
 )
