@@ -302,7 +302,9 @@ def renew_service(ctx: CLIContext, label: str, *, wait: bool, dry_run: bool) -> 
     if wait and not dry_run:
         status = service.wait(ctx, config, request)
         after = status.report if status else before
-        if not _has_renewed(config, before, status):
+        if after.needs_restart and after.stored[:1] != before.stored[:1]:
+            after = replace(after, serial=after.stored[0].serial)  # in the files, but not served
+        elif not _has_renewed(config, before, status):
             is_retried = status is None or after.step != "issue" or bool(config.source)
             summary = f"{label} was not renewed"
             error = build_incomplete_error(ctx, summary, status, is_retried=is_retried)

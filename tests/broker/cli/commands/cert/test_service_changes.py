@@ -23,6 +23,7 @@ from broker.wire.certificates.deployments import Deployment
 from broker.wire.certificates.guests import ServiceReleased
 from tests.support.polling import eventually
 from tests.support.ports import reserve_ports
+from tests.support.tls_devices import TLSDevice
 from tests.support.workers.fake_sites import FakeSites
 from tests.support.workers.service_cert_harness import ServiceCertHarness, log_events, read_events
 
@@ -229,6 +230,23 @@ def test_name_that_is_granted_again_returns_at_the_next_renewal(member, certmesh
     member.names = (WIKI, DOCS)
     certmesh("cert", "renew", "wiki")
     assert ServiceFiles("nas", member.directory, "wiki").read_leaf().names == (WIKI, DOCS)
+
+
+def test_renewal_that_awaits_a_restart_is_no_failure(member, certmesh, home):
+    with TLSDevice() as server:
+        member.add(
+            place=str(home / "tls"),
+            created=str(home / "tls"),
+            probes=(server.target,),
+            probe_wait_ms=1,
+        )
+        server.load(home / "tls" / "combined.pem")
+        certmesh("cert", "renew", "wiki")
+        server.load(home / "tls" / "combined.pem")
+        before = ServiceFiles.open().read_leaf().serial
+        done = certmesh("--json", "cert", "renew", "wiki")
+    assert (done.status, done.body["renewed"]) == (Exit.ATTENTION, True)
+    assert done.body["after"] == ServiceFiles.open().read_leaf().serial != before
 
 
 def test_failed_renewal_says_to_repeat_it_and_that_works(member, certmesh):
