@@ -86,6 +86,17 @@ def prompt_for_domains(
     return _ask_for_domains(ctx, f"Other domains, such as {examples}", NO_DOMAIN)
 
 
+def prompt_for_own_domains(ctx: CLIContext) -> tuple[str, ...]:
+    """Ask before a rollover limits the root. Return () if there is no terminal."""
+    if not ctx.is_interactive or ctx.yes:
+        return ()
+    ctx.screen.print_note(
+        "If you own a domain that the policy lacks, add it now: later, that takes a second "
+        "rollover, and a new root on every device."
+    )
+    return _ask_for_domains(ctx, "Other domains, such as home.example.com", NO_DOMAIN)
+
+
 def prompt_for_host_domain(ctx: CLIContext, domains: tuple[str, ...]) -> str:
     """Ask for the domain under which every host gets a name, if the user has named any domain."""
     if not domains or not ctx.is_interactive or ctx.yes:

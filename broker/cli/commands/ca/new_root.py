@@ -87,8 +87,10 @@ def _explain(ctx: CLIContext, plan: RolloverPlan, ca: CAInfoView) -> None:
 
 def _iter_needs(plan: RolloverPlan, ca: CAInfoView, values: str) -> Iterator[Wording]:
     yield f"Each browser, phone or other client that will use {values} needs the new root."
+    if plan.cut_off:
+        yield "So does every client that has only the root from before your last rollover."
     if plan.all_clients_accept:
-        yield "Other clients can keep the current root for your present names."
+        yield "Clients that have the current root can keep it for your present names."
     else:
         yield "So do all Go and GnuTLS clients. Others can keep the current root for present names."
     yield "Hosts and their services get the new root and new certificates automatically."

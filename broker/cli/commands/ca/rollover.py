@@ -11,7 +11,7 @@ import click
 
 from broker.cli.commands.ca import root_key
 from broker.cli.context import CLIContext
-from broker.cli.node.ca_options import choose_root_kind
+from broker.cli.node.ca_options import choose_root_kind, prompt_for_own_domains
 from broker.cli.options import DURATION, CommandGroup, pass_session
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout
@@ -112,6 +112,8 @@ def start(
     if kit_file and without_kit:
         raise click.UsageError("--kit-file and --without-kit cannot be used together")
     root_kind = choose_root_kind(root_flags)
+    if root_kind in {"private", "policy"} and not names:
+        names = prompt_for_own_domains(ctx)
     secret = (
         read_secret_from_file_or_stdin(passphrase_file)
         if passphrase_file
@@ -247,7 +249,7 @@ def print_with_checklist(ctx: CLIContext, view: RolloverView, *, changed: bool) 
 
 def _iter_steps(view: RolloverView) -> Iterator[Wording]:
     export = Command("certmesh ca export --next -o next.pem")
-    yield Sentence(t"Export the new root, and install it on your clients: {export}")
+    yield Sentence(t"Give the new root to the clients that need it, as stated above: {export}")
     if view.ssh:
         enable = Command("sudo certmesh ssh enable", on="each host with SSH enabled")
         yield Sentence(t"Have SSH trust the new CA: {enable}")

@@ -67,7 +67,7 @@ def test_script_must_confirm_the_rollover(real_mesh, certmesh) -> None:
     assert (result.status, real_mesh.status().phase) == (Exit.USAGE, "none")
 
 
-def test_declining_at_a_terminal_changes_nothing(real_mesh, certmesh) -> None:
+def test_declining_at_a_terminal_changes_nothing(real_mesh) -> None:
     before = get_allowed(real_mesh)
     words = (*ADD, "--domain", "lan")
 
@@ -78,6 +78,16 @@ def test_declining_at_a_terminal_changes_nothing(real_mesh, certmesh) -> None:
     assert shown.index(b"needs the new root") < shown.index(b"[y/N]")
     assert b"passphrase" not in shown
     assert (real_mesh.status().phase, get_allowed(real_mesh)) == ("none", before)
+
+
+def test_limiting_the_root_asks_for_the_users_own_domain(real_mesh, tmp_path) -> None:
+    (tmp_path / "secret").write_text(PASSPHRASE)
+    home = str(real_mesh["atlas"].broker.paths.home)
+    words = ("ca", "rollover", "start", "--limit-root", "--passphrase-file", f"{tmp_path}/secret")
+
+    status, shown = run_cli_on_pseudo_terminal(("--home", home, *words), b"example.com\n")
+
+    assert (status, real_mesh.status().additions) == (Exit.OK, ("example.com",)), shown
 
 
 def test_rollover_waits_for_the_operator_and_then_adds_the_values(real_mesh, certmesh) -> None:
