@@ -40,5 +40,5 @@ copybutton_copy_empty_lines = False
 copybutton_selector = "div:not(.highlight-text) > div.highlight > pre"
 
 # Pygments does not know these formats.
-for name in ("caddy", "haproxy", "mosquitto", "pg_hba", "postgresql"):
+for name in ("caddy", "haproxy", "mosquitto", "pg_hba", "pg_ident", "postgresql"):
     lexers[name] = TextLexer()
