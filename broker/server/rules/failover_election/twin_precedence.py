@@ -13,7 +13,12 @@ TIE_MARGIN_S = 10
 
 
 def must_yield(own: TwinStanding, twin: TwinStanding) -> bool:
-    """Return whether the machine `own` must stop acting as a key holder in favor of `twin`."""
+    """Return whether the machine `own` must stop acting as a key holder in favor of `twin`.
+
+    The first rule that applies chooses the machine that goes on: the one that is not held already,
+    the one that an operator chose last, the one that `_must_mover_yield` favors if one has moved
+    more often, the only one that members call, and the one that has run longer.
+    """
     if own.is_held or twin.is_held:
         return own.is_held
     if own.choices != twin.choices:
