@@ -107,9 +107,9 @@ def check(  # noqa: PLR0913 (one parameter per option)
 ) -> int:
     """Let a reverse proxy refuse revoked client certificates.
 
-    The proxy asks this host about every request, so a revocation applies within seconds, also to
-    open connections. Only the configuration goes to standard output. Exits with status 3 if the
-    check is on but not being served.
+    The proxy asks this host about every request, so a revocation applies within seconds. Only the
+    configuration goes to standard output. Exits with status 3 if the check is on but not being
+    served.
     """
     describes_proxy = any((holders, backend, is_public, is_managed))
     _check_options(proxy, site, listen, enable=enable, describes_proxy=describes_proxy)
