@@ -118,9 +118,14 @@ class ServiceHooks(HookSet):
         return "ca_changed" if delivered and delivered[0] != current[0] else "crl_changed"
 
     def copy_trust_files_ahead(self) -> None:
-        """Copy changed CA and CRL files now, so that one reload can serve several services."""
+        """Copy changed CA and CRL files now, so that one reload can serve several services.
+
+        Files that need no reload wait for the service's turn. Each copy can start a process, and
+        would hold up a command that waits for another service.
+        """
         files = self._read_ca_and_crl_files()
-        if self._read_delivered() and self.find_pending_ca_or_crl_change_event():
+        is_pending = self._read_delivered() and self.find_pending_ca_or_crl_change_event()
+        if is_pending and self._needs_reload(files, if_unknown=True):
             self._reloads.note_copy(self._config)
             result = self._reloader.copy(files)
             self._copied_ahead = [] if result.step else _digest(files)
