@@ -241,6 +241,22 @@ def test_shared_unit_restarts_once_after_all_services_have_the_crl(harness, syst
         assert loaded == [{(harness.trust / "crl.pem").read_text()}]
 
 
+def test_new_service_goes_before_the_copies_of_a_crl_that_revokes_nothing(harness, systemd, home):
+    others = [home / label for label in ("a", "b")]
+    for place in others:
+        harness.configure(place.name, unit="app", place=str(place), created=str(place))
+    harness.renew_due_and_get_error()
+    before = (harness.trust / "crl.pem").read_text()
+    seen = []
+    systemd.on_restart = lambda: seen.append({(p / "crl.pem").read_text() for p in others})
+    harness.publish_crl(days=11)
+    harness.add(unit="app", place=str(home / "wiki"), created=str(home / "wiki"))
+    assert seen == [{before}]
+    assert {(p / "crl.pem").read_text() for p in others} == {
+        (harness.trust / "crl.pem").read_text()
+    }
+
+
 @pytest.mark.parametrize(
     ("options", "expected"),
     [
