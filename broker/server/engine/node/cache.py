@@ -9,6 +9,7 @@ from broker.server.ledger.features.backup_copies import CopiesSetting
 from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.rows import MeshRow, RolloverRow
 from broker.server.rules.pki.cross_sign import find_earliest_not_after
+from broker.server.rules.pki.external_constraints import ExternalChain
 from broker.wire.hosts.roster import KeyHolder
 from broker.wire.node import Membership
 
@@ -74,7 +75,7 @@ class MeshCache:
     def get_cross_signed_chains(self, ledger: Ledger) -> tuple[CrossSignedChain, ...]:
         """Return the cross-signed chains from the current root, best first."""
         mesh = self.mesh(ledger)
-        read = partial(_read_cross_signed_chains, ledger, "" if mesh is None else mesh.pin)
+        read = partial(_read_cross_signed_chains, ledger, mesh)
         return self._cross_chains.get(ledger.mesh_state_cache_key, read)
 
     def get_roster_summary(self, ledger: Ledger, *, may_be_stale: bool) -> RosterSummary:
@@ -89,14 +90,20 @@ class MeshCache:
         return self._backup_copies.get(ledger.head.hash, ledger.get_backup_copies_setting)
 
 
-def _read_cross_signed_chains(ledger: Ledger, pin: str) -> tuple[CrossSignedChain, ...]:
+def _read_cross_signed_chains(ledger: Ledger, mesh: MeshRow | None) -> tuple[CrossSignedChain, ...]:
     """Build the available cross-signed chains, best first.
 
     The order is: through the previous root to its external root, directly to an external root, and
     to the previous root only. OpenSSL follows the first matching certificate and never backtracks.
     Go tries them all and may need a shorter path (see `rules.pki.external_root`), so the first
     chain includes the certificates of the second.
+
+    The path through the previous root has that root's limits. If it excludes more of the policy
+    than the direct one, the direct certificate must come first.
     """
+    if mesh is None:
+        return ()
+    pin = mesh.pin
     by_previous_root = ledger.get_rollover_cross_certificate(pin)
     rollover = ledger.find_rollover_by_new_root_pin(pin)
     external = ledger.get_external_root(pin)
@@ -106,16 +113,22 @@ def _read_cross_signed_chains(ledger: Ledger, pin: str) -> tuple[CrossSignedChai
     chains = []
     if by_previous_root and previous_external is not None and previous_external.cross:
         direct = external.cross if external is not None else b""
-        chains.append(
-            _make_cross_signed_chain(
-                by_previous_root + previous_external.cross + direct, previous_external.root
-            )
-        )
+        path = by_previous_root + previous_external.cross
+        chain = _make_cross_signed_chain(path + direct, previous_external.root)
+        if external is not None and direct:
+            shorter = _make_cross_signed_chain(direct + by_previous_root, external.root)
+            chain = min(chain, shorter, key=partial(_count_excluded, mesh))
+        chains.append(chain)
     if external is not None and external.cross:
         chains.append(_make_cross_signed_chain(external.cross, external.root))
     return (
         (*chains, _make_cross_signed_chain(by_previous_root)) if by_previous_root else tuple(chains)
     )
+
+
+def _count_excluded(mesh: MeshRow, chain: CrossSignedChain) -> int:
+    allowed = (*mesh.policy.names, *mesh.policy.networks)
+    return len(ExternalChain(chain.cross, chain.root).find_names_violating_constraints(allowed))
 
 
 def _make_cross_signed_chain(cross: bytes, root: bytes = b"") -> CrossSignedChain:

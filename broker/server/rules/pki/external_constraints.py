@@ -94,8 +94,8 @@ class ExternalChain:
         listed = ", ".join(rejected[:NAMES_LISTED_MAX])
         more = ", ..." if len(rejected) > NAMES_LISTED_MAX else ""
         text = (
-            f"devices that trust only {self.name} will reject {certificates}, because its name "
-            f"constraints do not cover {listed}{more} (docs/reference/ca.md)"
+            f"devices that trust only {self.name} will reject {certificates}, because the name "
+            f"constraints on the way to it do not cover {listed}{more} (docs/reference/ca.md)"
         )
         return (build_warning(ProblemCode.CROSS_SIGNATURE_NAMES_EXCLUDED, text[:TEXT_LENGTH_MAX]),)
 

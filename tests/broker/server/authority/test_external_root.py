@@ -16,6 +16,7 @@ from broker.wire.base import Ack
 from broker.wire.hosts.renewal import ForceRenewal
 from broker.wire.ids import Service
 from tests.support.mesh import in_process_broker
+from tests.support.mesh.ca_lifetime_helpers import issue_server_certificate
 from tests.support.mesh.cross_signing_helpers import (
     cross_sign_with_external_root,
     install_cross_certificates,
@@ -129,6 +130,25 @@ def test_external_root_with_path_length_limit_verifies_leaves_after_rollover(
         force_renewal(mesh)
         assert is_trusted_by_external_root(mesh, old)
         assert set(again) <= set(split_concatenated_der(mesh.issued["pi"].cross))
+
+
+@pytest.mark.long
+def test_external_root_verifies_a_domain_that_a_rollover_added(external_root, mesh) -> None:
+    def install() -> None:
+        cross = cross_sign_with_external_root(mesh.primary().broker, external_root)
+        install_cross_certificates(mesh.primary().broker, cross, external_root)
+
+    def is_trusted(label: str) -> bool:
+        mesh.issued[label] = issue_server_certificate(mesh["atlas"], label, f"{label}.example.org")
+        return is_trusted_by_external_root(mesh, external_root, label)
+
+    install()
+    mesh.start(names=("example.org",))
+    mesh.run(120_000, until=lambda: is_ready_to_finish(mesh))
+    mesh.finish()
+    assert not is_trusted("before")
+    install()
+    assert is_trusted("after")
 
 
 @pytest.mark.long
