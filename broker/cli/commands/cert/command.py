@@ -179,6 +179,8 @@ def renew(ctx: CLIContext, *, service: str | None, wait: bool, dry_run: bool) ->
     elif wait:
         serials = f"{short_serial(before.serial)} -> {short_serial(after.serial)}"
         ctx.screen.line(f"{after.host} renewed: {serials}, {after.served}")
+        if after.served == "stale":
+            ctx.screen.print_note("restart the service on the probed port, or give it a hook")
     else:
         ctx.screen.line(f"requested renewal of {before.host}")
     if not ctx.json:

@@ -176,7 +176,7 @@ def explain_why_old_ca_is_not_retired(
         return Sentence(
             t"the old CA stays trusted while these still use its certificates: {guests}; renew "
             t"them, and install each new certificate at once, because the old ones are refused "
-            t"when the last is renewed; to see how each renews: "
+            t"when the last is renewed; restart a service that is stale; to see how each renews: "
             t"{Command('certmesh cert list --all')}"
         )
     if labels := ssh_rollover.list_holders_relying_on_ca(authority.node, row.retiring_pin, now):
