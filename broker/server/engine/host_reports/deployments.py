@@ -72,7 +72,7 @@ def shorten_to_fit(reports: tuple[DeploymentReport, ...]) -> tuple[DeploymentRep
             replace(
                 report,
                 detail=truncate(report.detail, limit),
-                place=truncate(report.place, limit),
+                place=truncate(report.place, limit) if limit > TEXT_LENGTH_LIMITS[-1] else "",
                 probes=tuple(truncate(probe, limit) for probe in report.probes[: limit // 32]),
                 setup=None,
                 approval_hint="",
