@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from cryptography import x509
 
 from broker.common.certfiles.ca_certificate import get_name_constraints, list_permitted_subtrees
+from broker.common.certfiles.x509_fields import get_extension
 from broker.wire.authority.root_kind import RootKind
 
 # `read_kind` recognizes a private root by these values. If one is added, it must still recognize
@@ -24,6 +25,10 @@ def read_kind(root: x509.Certificate) -> RootKind:
     if get_name_constraints(root) is None:
         return "unlimited"
     return "private" if set(PRIVATE_SUBTREES) <= set(list_permitted_subtrees(root)) else "policy"
+
+
+def is_for_tls(root: x509.Certificate) -> bool:
+    return get_extension(root, x509.ExtendedKeyUsage) is not None
 
 
 def add_private_subtrees(

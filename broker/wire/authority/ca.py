@@ -107,7 +107,8 @@ class CAInfoView(Reply, frozen=True, tag="authority-view"):
     empty if the root is unconstrained. `warnings` name clients that will reject the chain.
 
     The root's limits do not bind the keys of `earlier_roots`. `unlimited_cross_signers` names the
-    CAs whose cross-certificate for this root has no name constraints.
+    CAs whose cross-certificate for this root has no name constraints. `root_is_for_tls` means that
+    the root excludes other purposes, such as email and code signing.
     """
 
     state: CAState
@@ -135,6 +136,7 @@ class CAInfoView(Reply, frozen=True, tag="authority-view"):
     root_kind: RootKind | None = None
     earlier_roots: tuple[EarlierRoot, ...] = ()
     unlimited_cross_signers: tuple[Text, ...] = ()
+    root_is_for_tls: bool = False
 
 
 @endpoint("GET /v1/ca", "Get the CA's certificates and lock state on this host.", scope="read")

@@ -31,9 +31,7 @@ def iter_root_rows(view: CAInfoView) -> Iterator[tuple[str, Wording]]:
 
 
 def _describe_root_limit(view: CAInfoView) -> Wording:
-    from cryptography import x509  # noqa: PLC0415 (takes 0.1 s and few commands need it)
-
-    from broker.common.certfiles import root_limits, x509_fields  # noqa: PLC0415 (as above)
+    from broker.common.certfiles import root_limits  # noqa: PLC0415 (loads cryptography)
 
     if not view.root_constraints:
         return Sentence(
@@ -43,9 +41,7 @@ def _describe_root_limit(view: CAInfoView) -> Wording:
     names = view.root_constraints
     if view.root_kind == "private":
         names = ("private domains and networks", *root_limits.list_public(names))
-    root = x509.load_pem_x509_certificate(view.root_pem.encode())
-    is_for_tls = x509_fields.get_extension(root, x509.ExtendedKeyUsage) is not None
-    return f"{', '.join(names)}; {'for TLS only' if is_for_tls else 'for any purpose'}"
+    return f"{', '.join(names)}; {'for TLS only' if view.root_is_for_tls else 'for any purpose'}"
 
 
 def _describe_earlier_root(root: EarlierRoot) -> str:

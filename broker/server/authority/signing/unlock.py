@@ -317,6 +317,7 @@ def build_ca_info_view(authority: AuthorityState) -> CAInfoView:
         root_kind=root_limits.read_kind(root),
         earlier_roots=other_roots.list_earlier(authority, now),
         unlimited_cross_signers=other_roots.list_unlimited_cross_signers(authority, now),
+        root_is_for_tls=root_limits.is_for_tls(root),
     )
 
 

@@ -445,6 +445,14 @@ def test_failed_cert_renew_prints_error_and_matching_hint(
     assert advice in result.err.partition(why)[2]
 
 
+def test_cert_renew_advises_a_restart_if_the_port_is_stale(console, certmesh) -> None:
+    before = make_certificate_view()
+    after = msgspec.structs.replace(before, serial="ab" * 16, served="stale")
+    console.set_reply_sequence("GET", "/v1/certificate", before, before, after)
+    console.answer("POST", "/v1/certificate/renew", Ack())
+    assert "restart" in certmesh("cert", "renew").err
+
+
 def is_renewal_due(mesh: InProcessMesh) -> bool:
     return mesh["atlas"].ask(Service.RENEWAL, LeaseWork(), LeaseWorkReply).lease is not None
 
