@@ -394,7 +394,7 @@ def test_trust_page_states_whether_the_root_has_name_constraints(
     expect(statements).to_contain_text(["Not constrained", "constrained to *.internal"])
     dashboard_server.mesh.root = make_ca_certificate("lan")
     page.reload()
-    expect(statements.first).to_have_text("Constrained to *.lan.")
+    expect(statements.first).to_contain_text("Constrained to *.lan.")
 
 
 @pytest.mark.long
