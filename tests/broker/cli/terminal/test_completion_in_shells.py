@@ -35,7 +35,7 @@ echo "$@" >> ~/typed
 """
 LINES = {
     "cert insp\tphone.p\t": "cert inspect phone.p12",
-    "cert add wiki --back\t3000": "cert add wiki --backend 3000",
+    "cert add wiki --allo\tanna": "cert add wiki --allow anna",
     "status --color=nev\t": "status --color=never",
     "config set log.lev\tdebug": "config set log.level debug",
     "config set log.level ph\t": "config set log.level phone.p12",

@@ -46,7 +46,7 @@ def test_later_ca_must_descend_from_the_one_on_the_kit(mesh, target):
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    "make_cross", [lambda new, *_: new, lambda _new, old, *_: old, lambda *_: b""]
+    "make_cross", [lambda new, *_, **__: new, lambda _new, old, *_, **__: old, lambda *_, **__: b""]
 )
 def test_ca_that_the_kits_root_did_not_sign_is_unproven(mesh, target, monkeypatch, make_cross):
     monkeypatch.setattr(cross_sign, "cross_sign_root", make_cross)
