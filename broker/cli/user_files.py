@@ -200,6 +200,17 @@ def get_sudo_user() -> OSUser | None:
     return OSUser(entry.pw_uid, entry.pw_gid, tuple(groups), entry.pw_dir)
 
 
+@contextmanager
+def switch_to_user(user: OSUser) -> Iterator[None]:
+    """Run the block with a user's access to files. The command must have started as root."""
+    original = OSUser(os.geteuid(), os.getegid(), tuple(os.getgroups()))
+    try:
+        _switch_effective_user(user)
+        yield
+    finally:
+        _switch_effective_user(original)
+
+
 def _switch_effective_user(user: OSUser) -> None:
     """Switch only the effective user and groups, so that the process can switch back."""
     os.seteuid(ROOT)

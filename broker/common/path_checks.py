@@ -5,9 +5,12 @@ failing disk, would look as if the node, a key or a server's configuration were 
 """
 
 import errno
+import os
 import stat
+from collections.abc import Iterator
 from pathlib import Path
 
+SYMLINKS_MAX = 40
 _MISSING = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP})
 
 
@@ -25,6 +28,23 @@ def is_dir(path: Path) -> bool:
 
 def is_symlink(path: Path) -> bool:
     return stat.S_ISLNK(_read_mode(path, follow_symlinks=False) or 0)
+
+
+def walk(file: Path) -> Iterator[tuple[Path, os.stat_result]]:
+    """Resolve a path as the kernel does, and yield each directory and symlink on the way."""
+    resolved = Path("/")
+    parts = list(file.parts)
+    links = 0
+    while parts:
+        path = resolved / parts.pop(0)
+        status = path.lstat()
+        yield path, status
+        if not stat.S_ISLNK(status.st_mode):
+            resolved = path
+        elif (links := links + 1) > SYMLINKS_MAX:
+            raise OSError(errno.ELOOP, "too many symlinks", str(file))
+        else:
+            parts[:0] = path.readlink().parts
 
 
 def _read_mode(path: Path, *, follow_symlinks: bool = True) -> int | None:

@@ -12,8 +12,9 @@ import stat
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+from broker.common import path_checks
+
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:/snap/bin"
-SYMLINKS_MAX = 40
 SHEBANG_BYTES_MAX = 256
 _INTERPRETER = re.compile(r"(?:[bd]?a|[kz])?sh|(?:python|perl|ruby|php|node)[\d.]*|source|\.")
 _OPTION_WITH_VALUE = re.compile(r"[-+][a-z]*[oO]|-[WXd]")
@@ -62,25 +63,13 @@ def _read_interpreter(program: str) -> str:
 
 
 def _check_path(file: str) -> str:
-    """Resolve a path as the kernel does, and check each directory and symlink on the way."""
-    resolved = Path("/")
-    parts = list(Path(file).parts)
-    links = 0
-    while parts:
-        path = resolved / parts.pop(0)
-        try:
-            status = path.lstat()
-            target = path.readlink() if stat.S_ISLNK(status.st_mode) else None
-        except OSError as error:
-            return f"{path} cannot be checked ({error.strerror})"
-        is_sticky = stat.S_ISDIR(status.st_mode) and status.st_mode & stat.S_ISVTX
-        is_shared = status.st_mode & (stat.S_IWGRP | stat.S_IWOTH) and not (target or is_sticky)
-        if is_shared or status.st_uid not in {0, os.geteuid()}:
-            return f"a user other than root can change {path}"
-        if target is None:
-            resolved = path
-        elif (links := links + 1) > SYMLINKS_MAX:
-            return f"{file} has too many symlinks"
-        else:
-            parts[:0] = target.parts
+    try:
+        for path, status in path_checks.walk(Path(file)):
+            is_sticky = stat.S_ISDIR(status.st_mode) and status.st_mode & stat.S_ISVTX
+            is_exempt = is_sticky or stat.S_ISLNK(status.st_mode)
+            is_shared = status.st_mode & (stat.S_IWGRP | stat.S_IWOTH) and not is_exempt
+            if is_shared or status.st_uid not in {0, os.geteuid()}:
+                return f"a user other than root can change {path}"
+    except OSError as error:
+        return f"{error.filename} cannot be checked ({error.strerror})"
     return ""
