@@ -3,11 +3,13 @@
 Run `python -m contrib.generate.documents` to update them.
 """
 
+import sys
 import textwrap
 from collections.abc import Callable
 from pathlib import Path
 from typing import get_args
 
+from bench import report
 from broker.cli import cached_completion
 from broker.common.display import vocabulary
 from broker.common.settings.sections import FailoverSettings
@@ -19,7 +21,6 @@ from broker.wire.authority.profiles import PROFILES
 from broker.wire.ids import Service
 from broker.wire.journal.facts import AnyFact
 from broker.wire.messages import AnyEvent, AnyRequest
-from broker.wire.reasons import Reason
 from contrib.generate import contacts, figures, monitoring, presets, problems, reference
 from contrib.generate.completions import render_completion_table
 from contrib.generate.markdown_tables import (
@@ -75,9 +76,7 @@ def get_doc_section_generators(page: str) -> dict[str, Callable[[], str]]:
         "process-states": lambda: _render_states_table(vocabulary.PROCESSES),
         "standby-states": lambda: _render_states_table(vocabulary.STANDBYS),
         "phase-states": _render_election_phases,
-        "reasons": _render_reasons_table,
         "problems": problems.render_problems,
-        "command-warnings": problems.render_command_warnings,
         "phases": _render_election_transitions,
         "timeline": _render_failover_timeline,
         "presets": presets.render_table,
@@ -89,18 +88,17 @@ def get_doc_section_generators(page: str) -> dict[str, Callable[[], str]]:
 
 
 def regenerate_doc_page(text: str) -> str:
-    """Return the page with all generated sections updated."""
-    return replace_sections(text, get_doc_section_generators(text))
+    """Return the page with its generated sections updated, but never with a mixture of figures."""
+    generators = get_doc_section_generators(text)
+    if figures.describe_mixture(report.read()):
+        for name in figures.get_generators():
+            del generators[name]
+    return replace_sections(text, generators)
 
 
 def _render_states_table(table: vocabulary.Table) -> str:
     rows = ((label.word, f"`{state}`", label.meaning) for state, label in table.items())
     return render_markdown_table(("State", "JSON", "Meaning"), rows)
-
-
-def _render_reasons_table() -> str:
-    rows = ((f"`{reason}`", read_enum_member_docstring(Reason, reason)) for reason in Reason)
-    return render_markdown_table(("Reason", "Meaning"), rows)
 
 
 def _render_requests_table() -> str:
@@ -225,6 +223,8 @@ def _format_yes_no(answer: object) -> str:
 
 
 if __name__ == "__main__":
+    if refusal := figures.describe_mixture(report.read()):
+        sys.stderr.write(f"{refusal}\n")
     for document in GENERATED_PAGES:
         document.write_text(regenerate_doc_page(document.read_text()))
     Path(cached_completion.TABLE).write_text(render_completion_table())

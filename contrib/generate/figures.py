@@ -1,7 +1,9 @@
 """Render the manual's tables of figures from `bench/results.json`."""
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
+
+import msgspec
 
 from bench import report
 from contrib.generate.markdown_tables import render_markdown_table
@@ -95,6 +97,25 @@ TABLES = {
 ROLE_FIGURES = ("memory", "cpu", "written")
 
 
+def describe_mixture(runs: Mapping[str, report.BenchmarkRun]) -> str:
+    """Say why the results cannot stand side by side, or return "" if they are from one run.
+
+    Everything that is saved beside a benchmark's results says where they are from, and must agree.
+    """
+    origins = [msgspec.structs.asdict(run) for run in runs.values()]
+    differences = [
+        f"{field} ({', '.join(sorted(values))})"
+        for field in report.BenchmarkRun.__struct_fields__
+        if field != "results" and len(values := {repr(origin[field]) for origin in origins}) > 1
+    ]
+    if not differences:
+        return ""
+    return (
+        f"refusing to update the figures: the results in {report.RESULTS.name} differ in "
+        f"{' and '.join(differences)}. Run `make bench` to measure all of them at once."
+    )
+
+
 def get_generators() -> dict[str, Callable[[], str]]:
     """Map each section marker to its generator."""
     return {
@@ -112,24 +133,12 @@ def _load() -> dict[str, tuple[str, report.BenchmarkResult]]:
 
 
 def _render_origin() -> str:
-    return (
-        f"{_describe_machines(report.read())}\n"
-        "Each benchmark ran once. A figure is a single sample, unless its row calls it a median."
-    )
+    return f"{_describe_machine()}\nA figure is a single sample, unless its row calls it a median."
 
 
-def _describe_machines(benchmarks: Iterable[str]) -> str:
-    """Name the machine that ran the benchmarks, or each machine with those that it ran."""
-    runs = report.read()
-    by_machine: dict[str, list[str]] = {}
-    for benchmark in benchmarks:
-        by_machine.setdefault(runs[benchmark].machine, []).append(benchmark)
-    if len(by_machine) == 1:
-        return f"Measured on {next(iter(by_machine))}."
-    return " ".join(
-        f"Measured on {machine}: {', '.join(f'`{name}`' for name in names)}."
-        for machine, names in by_machine.items()
-    )
+def _describe_machine() -> str:
+    (machine,) = {run.machine for run in report.read().values()}
+    return f"Measured on {machine}."
 
 
 def _render_roles() -> str:
@@ -144,8 +153,8 @@ def _render_roles() -> str:
 def _render_headlines() -> str:
     results = _load()
     rows = ((label, _format_value(results[name][1])) for name, label in HEADLINES.items())
-    machines = _describe_machines(results[name][0] for name in HEADLINES)
-    return f"{render_markdown_table(('Measurement', 'Result'), rows).rstrip()}\n\n{machines}"
+    table = render_markdown_table(("Measurement", "Result"), rows).rstrip()
+    return f"{table}\n\n{_describe_machine()}"
 
 
 def _render_table(labels: dict[str, str]) -> str:

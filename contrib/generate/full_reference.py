@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 
-from contrib.generate import reference
+from contrib.generate import problems, reference
 from contrib.generate.markdown_tables import replace_sections
 
 
@@ -18,12 +18,14 @@ def fill_in(manual: Path, transcripts: Mapping[str, str]) -> None:
     """Rewrite the pages in `manual`. `transcripts` has the example output of command lines."""
     pages: dict[str, dict[str, Callable[[], str]]] = {
         "commands.md": {"commands": partial(reference.render_cli_command_reference, transcripts)},
+        "errors.md": {"reasons": reference.render_reasons_table},
         "http.md": {
             "routes-local": partial(reference.render_api_route_table, "openapi.json"),
             "routes-enroll": partial(reference.render_api_route_table, "openapi-enroll.json"),
             "routes-mesh": partial(reference.render_api_route_table, "openapi-mesh.json"),
         },
         "metrics.md": {"log-events": reference.render_log_events_table},
+        "problems.md": {"command-warnings": problems.render_command_warnings},
     }
     for name, generators in pages.items():
         page = manual / "reference" / name

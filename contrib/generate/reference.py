@@ -22,6 +22,7 @@ from broker.common.runtime.logs import get_default_log_level
 from broker.common.settings.sections import NOTIFICATION_EVENTS, Settings
 from broker.common.settings.validation import SettingsSection
 from broker.wire.journal.facts import AnyFact
+from broker.wire.reasons import Reason
 from contrib.generate.markdown_tables import (
     get_docstring_first_line,
     read_enum_member_docstring,
@@ -240,6 +241,11 @@ def render_log_events_table() -> str:
         for event in EventName
     )
     return render_markdown_table(("Event", "Default level", "In the audit log", "Meaning"), rows)
+
+
+def render_reasons_table() -> str:
+    rows = ((f"`{reason}`", read_enum_member_docstring(Reason, reason)) for reason in Reason)
+    return render_markdown_table(("Reason", "Meaning"), rows)
 
 
 def errors() -> str:

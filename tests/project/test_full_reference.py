@@ -5,6 +5,8 @@ import shutil
 import pytest
 
 from broker.common.runtime.log_events import EventName
+from broker.wire.monitoring.problems import ProblemCode
+from broker.wire.reasons import Reason
 from contrib.generate import full_reference, manual, reference, screens
 from contrib.generate.documents import DOCS
 from contrib.generate.openapi_files import apis_by_file_name
@@ -36,6 +38,11 @@ def test_built_manual_has_every_command_with_its_options(pages):
 def test_built_manual_has_every_route_and_log_event(pages):
     assert [route for route in ROUTES if f"| `{route}` |" not in pages["http"]] == []
     assert [event for event in EventName if f"| `{event}` |" not in pages["metrics"]] == []
+
+
+def test_built_manual_has_every_problem_code_and_reason(pages):
+    assert [code for code in ProblemCode if f"### `{code}`" not in pages["problems"]] == []
+    assert [reason for reason in Reason if f"| `{reason}` |" not in pages["errors"]] == []
 
 
 def test_man_pages_have_every_command_with_its_options():
