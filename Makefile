@@ -234,7 +234,7 @@ fuzz: $(DEV) ## fuzz every input for MINUTES in total (installs atheris; Linux x
 .PHONY: generate drawn
 drawn: generate
 generate: reference ## regenerate the schemas, the reference pages and the tables in the docs
-	@for part in golden openapi_files answers; do $(BIN)/python -m contrib.generate.$$part || exit 1; done
+	@for part in golden openapi_files answers sites_schema; do $(BIN)/python -m contrib.generate.$$part || exit 1; done
 
 .PHONY: reference
 reference: $(DEV)

@@ -17,7 +17,7 @@ def list_words(entered: ServiceDescription, names: Sequence[str] = ()) -> list[s
     if entered.kept:
         return _list_guard_words(entered, entered.kept)
     if entered.backend and entered.server in _PROXY_USERS:
-        entered = _omit_implied(entered)
+        entered = omit_implied(entered)
     words = ["cert", "add", entered.label]
     for option in SOURCE_OPTIONS:
         words += option.list_words(entered)
@@ -40,7 +40,7 @@ def _list_guard_words(entered: ServiceDescription, site: KeptSite) -> list[str]:
     return [*words, "--allow", NOBODY]
 
 
-def _omit_implied(site: ServiceDescription) -> ServiceDescription:
+def omit_implied(site: ServiceDescription) -> ServiceDescription:
     """Leave out what `--backend` takes from the proxy's preset, so that the line suits either."""
     return replace(
         site,
