@@ -33,7 +33,14 @@ from broker.server.cluster.replication import (
 from broker.server.engine.core.handler import BoundHandler, collect_declared_handlers
 from broker.server.engine.processes import leases, registry, remote
 from broker.server.holders import inventory as inventory_requests
-from broker.server.holders.access import end_access, enforcement, former_lists, owners, sites
+from broker.server.holders.access import (
+    end_access,
+    enforcement,
+    former_lists,
+    own_lists,
+    owners,
+    sites,
+)
 from broker.server.holders.access import lookup as access
 from broker.server.holders.acme import (
     accounts,
@@ -140,6 +147,7 @@ HANDLERS = collect_declared_handlers(
     owners,
     sites,
     former_lists,
+    own_lists,
     site_checks,
     login_config,
     sign_in,

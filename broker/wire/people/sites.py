@@ -14,6 +14,7 @@ from broker.wire import ids
 from broker.wire.api import APIRequest, endpoint
 from broker.wire.base import Body, Reply, Request
 from broker.wire.hosts.roster import AuthenticatedPeer
+from broker.wire.monitoring.problems import Problem
 
 _OWNER_MARK = ".certmesh-list."
 DEVICE_PREFIX = "device:"
@@ -165,12 +166,17 @@ class StartSiteListBody(Body, frozen=True):
     A dry run checks the names, also before the service exists, and returns any list that it has.
     `empty` takes everybody off the list instead, and starts none. With `adds_service`, a site whose
     certificate is not from this CA also gets the service that its list belongs to.
+
+    A new list leaves out whoever was taken off a site with this service's name or one of
+    `dns_names`, or had their access ended. `take_off` shortens an existing list, and starts none.
     """
 
     names: Names = ()
     dry_run: bool = False
     empty: bool = False
     adds_service: bool = False
+    dns_names: Names = ()
+    take_off: Names = ()
 
 
 class StartSiteList(StartSiteListBody, Request, frozen=True, kw_only=True, tag="start-site-list"):
@@ -187,8 +193,8 @@ LIST_PATH = "/v1/services/{name}/list"
 class SiteListStarted(Reply, frozen=True, tag="site-list-started"):
     """Who is on the list afterward. `is_new` is false if the service had a list before.
 
-    `removed` are those whom `empty` took off. Of the request's names that an existing list lacks,
-    `withdrawn` were taken off it or had their access ended, and `addable` are the other known ones.
+    `removed` are those whom `empty` or `take_off` took off. The request's names that the list lacks
+    afterward are `addable`, `withdrawn` or `gone`, as in a `ListComparison`, or else unknown.
     """
 
     visitors: tuple[Visitor, ...]
@@ -196,6 +202,59 @@ class SiteListStarted(Reply, frozen=True, tag="site-list-started"):
     removed: tuple[ids.Text, ...] = ()
     addable: tuple[ids.Text, ...] = ()
     withdrawn: tuple[ids.Text, ...] = ()
+    gone: tuple[ids.Text, ...] = ()
+
+
+COMPARED_SITES_MAX = 100
+COMPARED_NAMES_MAX = 500
+"""Entries in all the lists of one comparison."""
+
+
+class WantedList(Body, frozen=True, omit_defaults=True):
+    """The entries that a host wants on the list of its service `label`, which need not exist."""
+
+    label: ids.Host
+    names: Names = ()
+    dns_names: Names = ()
+
+
+class CompareListsBody(Body, frozen=True):
+    """The lists to compare, with at most 500 entries in all."""
+
+    lists: Annotated[tuple[WantedList, ...], Meta(max_length=COMPARED_SITES_MAX)]
+
+
+class CompareLists(CompareListsBody, Request, frozen=True, kw_only=True, tag="compare-site-lists"):
+    """Compare a member's own lists with those that it wants. Without `peer`, this node asks."""
+
+    peer: AuthenticatedPeer | None = None
+
+
+COMPARE_PATH = "/v1/lists/compare"
+"""The same on the admin API and on the mesh port."""
+
+
+class ListComparison(Body, frozen=True, omit_defaults=True):
+    """Whom a list admits, and which of them are `surplus`. With `is_new`, there is no list yet.
+
+    Of the wanted names that it lacks, `withdrawn` were taken off a site of that name or had their
+    access ended, `gone` have nothing left to connect with, and the other known ones are `addable`.
+    Each of `unknown` has a name as its subject, and the advice as its text.
+    """
+
+    is_new: bool = False
+    admitted: tuple[ids.Text, ...] = ()
+    surplus: tuple[ids.Text, ...] = ()
+    addable: tuple[ids.Text, ...] = ()
+    withdrawn: tuple[ids.Text, ...] = ()
+    gone: tuple[ids.Text, ...] = ()
+    unknown: tuple[Problem, ...] = ()
+
+
+class ListsCompared(Reply, frozen=True, tag="site-lists-compared"):
+    """One comparison for each list, in the order of the request."""
+
+    lists: tuple[ListComparison, ...]
 
 
 LABELS_MAX = 500

@@ -67,11 +67,20 @@ RELEASE_SERVICE_DRY_RUN = NodeRoute(
 START_SITE_LIST = NodeRoute(
     method="POST",
     path=sites.LIST_PATH,
-    summary="Give one of the caller's services its first list of whom it admits, or empty it.",
+    summary="Give one of the caller's services its first list of whom it admits, or shorten it.",
     body=sites.StartSiteListBody,
     request=sites.StartSiteList,
     reply=sites.SiteListStarted,
     path_fields={"name": "label"},
+)
+
+COMPARE_SITE_LISTS = NodeRoute(
+    method="POST",
+    path=sites.COMPARE_PATH,
+    summary="Compare the lists of the caller's services with those that it wants.",
+    body=sites.CompareListsBody,
+    request=sites.CompareLists,
+    reply=sites.ListsCompared,
 )
 
 FIND_HOLDERS = NodeRoute(

@@ -10,7 +10,10 @@ from broker.wire import releases
 from broker.wire.journal import fact_levels, facts
 from tests.support.ledger.record_kinds import REVOKING, list_records
 
-IGNORABLE: dict[str, set[str]] = {}
+IGNORABLE: dict[str, set[str]] = {
+    "grant.withdrawn": {"empties_list"},
+    "site.list_created": {"names"},
+}
 """By tag, the new fields that a key holder on the previous release may ignore."""
 
 

@@ -42,8 +42,8 @@ def add_service(mesh, host, label):
     mesh.primary().ask(Service.CONSOLE, request, GuestView)
 
 
-def start_list(mesh, host, label, *names, dry_run=False):
-    request = sites.StartSiteList(names=names, dry_run=dry_run, label=label, peer=mesh[host].peer)
+def start_list(mesh, host, label, *names, **options):
+    request = sites.StartSiteList(names=names, label=label, peer=mesh[host].peer, **options)
     return mesh.primary().ask(Service.GATEWAY, request, sites.SiteListStarted)
 
 

@@ -43,6 +43,7 @@ BODIES: dict[str, Any] = {
     "POST /people/{name}/confirm": {"device": "nobody"},
     "POST /people/{name}/sites": {},
     "POST /v1/people/{name}/sites": {},
+    "POST /v1/lists/compare": {"lists": []},
     "POST /v1/holders/find": {"names": []},
     "POST /people/{name}/unblock": {},
     "POST /v1/people/{name}/unblock": {},

@@ -205,6 +205,7 @@ def _make_request_body(mesh: Mesh, identity: ClientIdentity, row: str) -> Any:
         "POST /v1/services/{name}/release": lambda: {"names": ["other.home.arpa"]},
         "POST /v1/services/{name}/release/dry-run": lambda: {"names": ["other.home.arpa"]},
         "POST /v1/services/{name}/list": lambda: {"dry_run": True},
+        "POST /v1/lists/compare": lambda: {"lists": []},
         "POST /v1/holders/find": lambda: {"names": ["phone"]},
         "POST /v1/ssh/host": lambda: {"public_key": make_ssh_public_key()},
         "POST /v1/installed": lambda: {"serial": identity.issued.serial, "state": "installed"},

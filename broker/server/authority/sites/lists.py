@@ -19,7 +19,7 @@ from broker.common.errors import ConflictError
 from broker.common.sentences import Command
 from broker.common.units import Millis
 from broker.server.authority.revocation.record import record_revocation
-from broker.server.authority.sites import device_trust
+from broker.server.authority.sites import device_trust, ended_lists
 from broker.server.authority.sites.visitors import Directory, Identity
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.node.state import NodeState
@@ -132,10 +132,29 @@ def grant(node: NodeState, batch: Batch, service: Service, who: Identity, actor:
     append(node.ledger, batch, service, {node.core.random_bytes(ID_BYTES).hex(): who}, actor)
 
 
-def start(ledger: Ledger, batch: Batch, service: Service, admitted: Sequence[Identity]) -> None:
-    """Journal the first list of a service, as its host asks."""
-    grant_ids = _derive_first_ids(ledger, service.host, service.guest.service)
-    append(ledger, batch, service, dict(zip(grant_ids, admitted, strict=False)), service.host.host)
+def start(
+    ledger: Ledger,
+    batch: Batch,
+    service: Service,
+    admitted: Sequence[Identity],
+    dns_names: tuple[str, ...] = (),
+) -> None:
+    """Journal the first list of a service, as its host asks.
+
+    Whoever was on the list of the host's former identity keeps that entry's ID. A withdrawal that a
+    host reports later, or that a merge brings, therefore still ends it.
+    """
+    ended = ended_lists.find_newest(ledger).get(service.name)
+    kept = ledger.list_last_site_grants(ended.guest.guest_id) if ended else ()
+    former = {(row.person, row.holder_id): row.grant_id for row in kept}
+    derived = _derive_first_ids(ledger, service.host, service.guest.service)
+    entries = {
+        former.get((who.person, who.holder_id), grant_id): who
+        for grant_id, who in zip(derived, admitted, strict=False)
+    }
+    actor = service.host.host
+    batch.append(facts.SiteListCreated(service.guest.guest_id, service.name, dns_names), actor)
+    append(ledger, batch, service, entries, actor)
 
 
 def has_lost_list(ledger: Ledger, host: MemberRow, service: str) -> bool:
@@ -144,12 +163,16 @@ def has_lost_list(ledger: Ledger, host: MemberRow, service: str) -> bool:
 
 
 def _derive_first_ids(ledger: Ledger, host: MemberRow, service: str) -> list[str]:
-    """The IDs are public, so they depend on no person's name.
+    predecessors = ledger.count_revoked_services(host.member_id, service)
+    return derive_ids(host.member_id, service, predecessors)
+
+
+def derive_ids(member_id: str, service: str, predecessors: int) -> list[str]:
+    """Return the IDs of a first list. They are public, so they depend on no person's name.
 
     Nor do they depend on the service's ID, which a restore can lose along with the list.
     """
-    predecessors = ledger.count_revoked_services(host.member_id, service)
-    seed = f"first list {host.member_id} {service} {predecessors}"
+    seed = f"first list {member_id} {service} {predecessors}"
     digests = (hashlib.sha256(f"{seed} {index}".encode()) for index in range(wire.NAMES_MAX))
     return [one.digest()[:ID_BYTES].hex() for one in digests]
 
@@ -168,7 +191,15 @@ def append(
         batch.publish(BundleChanged(ledger.get_last_bundle_change_sequence()))
 
 
-def withdraw(ledger: Ledger, batch: Batch, service: Service, who: Identity, actor: str) -> None:
+def withdraw(
+    ledger: Ledger,
+    batch: Batch,
+    service: Service,
+    who: Identity,
+    actor: str,
+    *,
+    empties_list: bool = False,
+) -> None:
     """Journal a withdrawal even if no grant is known, because another primary may have made one."""
     service_id = service.guest.guest_id
     grants = ledger.list_site_grants_of(who.person, who.holder_id)
@@ -177,7 +208,9 @@ def withdraw(ledger: Ledger, batch: Batch, service: Service, who: Identity, acto
     ended = ledger.list_ended_grants_of(who.person, who.holder_id)
     grant_ids += [grant_id for grant_id, site in ended if site == service.name]
     for grant_id in dict.fromkeys(grant_ids or [""]):
-        fact = facts.GrantWithdrawn(grant_id, describe(who.name, service.name), subject)
+        fact = facts.GrantWithdrawn(
+            grant_id, describe(who.name, service.name), subject, empties_list
+        )
         record_revocation(ledger, batch, fact, actor)
 
 

@@ -34,6 +34,12 @@ class Identity(NamedTuple):
         return "" if self.holder_id else self.name
 
 
+def normalize(text: str) -> str:
+    """Return a name as the lists have it."""
+    name = owners.normalize(text)
+    return MEMBER_PREFIX + name.removeprefix(HOST_PREFIX) if name.startswith(HOST_PREFIX) else name
+
+
 class Directory:
     """The people and machines in one state of the ledger."""
 
@@ -90,6 +96,11 @@ class Directory:
             Identity(DEVICE_PREFIX + guest.label, guest.guest_id) if guest and is_active else None
         )
 
+    def look_up(self, text: str, now: int) -> Identity | None:
+        """Return the current person or machine that a name means."""
+        self._known = self._known or {one.name: one for one in self._iter_known(now)}
+        return self._known.get(text) or self._known.get(normalize(text))
+
     def find(self, text: str, now: int, *, or_former: bool = False) -> Identity:
         """Return whom a name means. With `or_former`, it may be a person who has nothing left.
 
@@ -97,16 +108,13 @@ class Directory:
             NotFoundError: Nobody has this name. The hint has the nearest ones.
             MalformedMessageError: The name is too long for a list.
         """
-        name = owners.normalize(text)
-        if name.startswith(HOST_PREFIX):
-            name = MEMBER_PREFIX + name.removeprefix(HOST_PREFIX)
-        known = self._known = self._known or {one.name: one for one in self._iter_known(now)}
-        is_former = or_former and self._ledger.was_person_listed(name)
-        found = known.get(text) or known.get(name) or (Identity(name) if is_former else None)
+        found = self.look_up(text, now)
+        if found is None and or_former and self._ledger.was_person_listed(normalize(text)):
+            found = Identity(normalize(text))
         if found is None:
             raise NotFoundError(
                 f"no person or machine is named {text[:80]!r}",
-                hint=self._advise(name, known),
+                hint=self.advise(text),
                 reason=Reason.NAME_UNKNOWN,
             )
         if len(found.name.encode()) > NAME_BYTES_MAX:
@@ -142,7 +150,10 @@ class Directory:
             if guest.use == "client":
                 yield Identity(DEVICE_PREFIX + guest.label, guest.guest_id)
 
-    def _advise(self, name: str, known: dict[str, Identity]) -> Wording:
+    def advise(self, text: str) -> Wording:
+        """Return the likely correction of a name that `look_up` did not find."""
+        name = normalize(text)
+        known = self._known
         if machine := known.get(DEVICE_PREFIX + name):
             owner = self._ledger.get_person(machine.holder_id)
             return f"{name} is a device; give " + (

@@ -25,6 +25,14 @@ _LAST_GRANT = "SELECT max(sequence) FROM site_grants WHERE service_id = ?"
 _FIRST_GRANT = "SELECT min(sequence) FROM site_grants WHERE grant_id = ?"
 _IS_LISTED = f"SELECT 1 {_IN_FORCE} AND g.person = ? AND g.holder_id = ? LIMIT 1"
 _WAS_LISTED = "SELECT 1 FROM site_grants WHERE person = ? LIMIT 1"
+_ORIGINS = """SELECT l.service_id, l.sequence, s.sequence FROM site_lists l
+    JOIN guests s ON s.guest_id = l.service_id"""
+_PAST = """SELECT g.holder_id, g.sequence, w.sequence FROM site_grants g
+    LEFT JOIN grant_withdrawals w ON w.grant_id = g.grant_id
+    WHERE g.service_id = ? AND g.person IN (?, '')"""
+_STRAYS = """SELECT w.grant_id, w.sequence FROM grant_withdrawals w
+    WHERE NOT EXISTS (SELECT 1 FROM site_grants g WHERE g.grant_id = w.grant_id)
+    AND NOT EXISTS (SELECT 1 FROM domain_grants g WHERE g.grant_id = w.grant_id)"""
 _DEVICES = """SELECT o.person, d.label, d.guest_id FROM owners o
     JOIN guests d ON d.guest_id = o.credential_id
     WHERE o.person <> '' AND d.revoked_at IS NULL AND d.owner = '' AND d.use = 'client'
@@ -39,6 +47,14 @@ class SiteGrantRow(NamedTuple):
     person: str
     holder_id: str
     sequence: int
+
+
+class PastGrantRow(NamedTuple):
+    """An entry that a list has or had. `withdrawal` is the journal row that ended it."""
+
+    holder_id: str
+    sequence: int
+    withdrawal: int | None
 
 
 class OwnedDevice(NamedTuple):
@@ -91,6 +107,22 @@ class SiteListQueries(Store):
     def list_last_site_grants(self, service_id: str) -> list[SiteGrantRow]:
         """Return the entries that were not withdrawn, even if the service has ended."""
         return [SiteGrantRow(*row) for row in self._fetch_all(_OF_SERVICE, (service_id,))]
+
+    def list_site_list_origins(self) -> list[tuple[str, int, int]]:
+        """Return each list's service, and the journal rows that created the two."""
+        return [(row[0], row[1], row[2]) for row in self._fetch_all(_ORIGINS)]
+
+    def list_past_site_grants(self, service_id: str, person: str) -> list[PastGrantRow]:
+        """Return the entries that a list ever had for this person, or for any machine."""
+        return [PastGrantRow(*row) for row in self._fetch_all(_PAST, (service_id, person))]
+
+    def list_withdrawals_without_grant(self) -> dict[str, int]:
+        """Return by grant ID the rows that withdrew what the journal has lost."""
+        return {row[0]: row[1] for row in self._fetch_all(_STRAYS)}
+
+    def list_member_ids_of_host(self, host: str) -> list[str]:
+        statement = "SELECT member_id FROM members WHERE host = ?"
+        return [row[0] for row in self._fetch_all(statement, (host,))]
 
     def get_first_grant_sequence(self, grant_id: str) -> int:
         """Return the row that made an entry, even if it has been put back since."""

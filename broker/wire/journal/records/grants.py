@@ -27,10 +27,14 @@ class NameTaken(JournalRecord, frozen=True, tag="domain.name_taken"):
 
 
 class SiteListCreated(JournalRecord, frozen=True, tag="site.list_created"):
-    """A service got a list of whom it admits. `site` is its name, for the audit log."""
+    """A service got a list of whom it admits. `site` is its name, for the audit log.
+
+    `names` are the site's DNS names, which no other record has if its certificate is another CA's.
+    """
 
     service_id: Hex
     site: Text
+    names: tuple[Host, ...] = ()
 
 
 class SiteGranted(JournalRecord, frozen=True, tag="site.granted"):
@@ -56,12 +60,14 @@ class GrantWithdrawn(JournalRecord, frozen=True, tag="grant.withdrawn"):
 
     In a merge, it also ends the grants with the same `subject` that its primary had not seen, so
     it is written even if no grant is known. `grant_id` is then empty. `subject` is empty if a merge
-    or a recovery wrote the record, because that is no new decision.
+    or a recovery wrote the record, because that is no new decision. `empties_list` means that
+    a host ended a site's whole list, which says nothing about the person.
     """
 
     grant_id: Hex
     what: Text
     subject: Text = ""
+    empties_list: bool = False
 
 
 def make_domain_subject(member_id: str, domain: str) -> str:

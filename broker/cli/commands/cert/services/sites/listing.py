@@ -1,11 +1,14 @@
 """Compare a site's list with what a command has asked for, and end the list of an opened site."""
 
+from collections.abc import Iterable
+
 from broker.cli.api import site_list
 from broker.cli.commands.cert.services import protected_sites
 from broker.cli.commands.cert.services.changes import SiteResult
 from broker.cli.commands.cert.services.sites.planning import Admission, Plan
 from broker.cli.context import CLIContext
 from broker.common.deploy.options import NOBODY
+from broker.common.sentences import Wording
 
 
 def end_list(ctx: CLIContext, plan: Plan, admission: Admission, host: str) -> None:
@@ -34,9 +37,15 @@ def add_list(
     answer = site_list.classify(api, label, missing)
     name = f"{label}@{host}"
     advised = [one for one in allowed if one not in missing or one in answer.addable]
+    left_out: Iterable[Wording]
+    if plan.starts_list:
+        left_out = site_list.iter_left_out_advice(name, answer.withdrawn, answer.gone)
+    else:
+        former = (*answer.withdrawn, *answer.gone)
+        left_out = (f"{one} was taken off, so remove that name from --allow" for one in former)
     advice = (
         *site_list.iter_surplus_advice(name, surplus),
-        *(f"{one} was taken off, so remove that name from --allow" for one in answer.withdrawn),
+        *left_out,
         *site_list.iter_advice(name, visitors, advised),
     )
     return site._replace(advice=advice, surplus=surplus, missing=missing)
