@@ -9,7 +9,7 @@ from broker.common.runtime.exit_codes import Exit
 
 
 def main(argv: list[str]) -> int:
-    """Serve one request."""
+    """Serve one connection."""
     if len(argv) != 1:
         sys.stderr.write("usage: python -m broker.deploy DESCRIPTIONS\n")
         return Exit.USAGE

@@ -251,7 +251,12 @@ class CertificateDeployer(msgspec.Struct, dict=True):
     def _deploy(
         self, live: LiveCertificate, event: outcomes.HookEvent, previous: str
     ) -> InstallResult:
-        return self._drive(live, self._begin(live, event, previous))
+        """Deploy `live`. If the hooks only stage it, `resume_interrupted_deployment` goes on."""
+        state = self._begin(live, event, previous)
+        self._save(state)
+        if self.hooks.stage(event, self.store.live_symlink_path):
+            return InstallResult(live.serial, "installed", "", 0)
+        return self._drive(live, state)
 
     def _begin(
         self, live: LiveCertificate, event: outcomes.HookEvent, previous: str

@@ -107,6 +107,10 @@ class HookSet:
         """Run the deploy hooks for the restored certificate."""
         return self.run("deploy", event, environment, retry=False)
 
+    def stage(self, event: str, live: Path) -> bool:  # noqa: ARG002 (for subclasses)
+        """Return whether the deploy hooks are to run later, after doing what needs no reload."""
+        return False
+
     def has_reload(self, event: str) -> bool:
         """Return whether a deployment asks a command, unit or container to load the files."""
         return bool(self._list_hook_commands("deploy", event))

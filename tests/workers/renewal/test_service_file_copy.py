@@ -9,7 +9,8 @@ from broker.common.deploy.service import ServiceDescription
 from broker.common.host.service_files import CERTIFICATE_FILES, SERVICES_DIR, TRUST_FILES
 from broker.common.runtime.metrics import MetricsRecorder
 from broker.common.settings.sections import Settings
-from workers.renewal.services.hooks import ServiceHooks, SharedReloads
+from workers.renewal.services.hooks import ServiceHooks
+from workers.renewal.services.shared_reloads import SharedReloads
 
 OTHER_UID = 65_534
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can create another's files")

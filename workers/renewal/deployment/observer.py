@@ -55,6 +55,11 @@ class DeploymentObserver(msgspec.Struct):
         is_last = not self.rules.is_slow or self.hooks.is_reload_skipped
         return Observation((), probes, self._inspect_if_silent(probes), is_last)
 
+    def is_served(self, live: LiveCertificate) -> bool:
+        """Probe once, and return whether there are ports and all have the certificate."""
+        probes = self._probe(live, wait=False, force=True)
+        return bool(probes) and all(probe.served and not probe.is_unverified for probe in probes)
+
     def is_due(self, state: DeploymentRecord) -> bool:
         if self._get_interval_ms(state) is None:
             self._grace_ms = None

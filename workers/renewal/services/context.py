@@ -10,7 +10,7 @@ from broker.common.settings.sections import Settings
 from broker.wire.node import NodeEndpoint
 from workers.renewal.hook import HookProcessWaiter
 from workers.renewal.services.checked_sites import CheckedSites
-from workers.renewal.services.hooks import SharedReloads
+from workers.renewal.services.shared_reloads import SharedReloads
 from workers.shared.certificates.store import CertificateStore
 
 FindPrimary = Callable[[], NodeEndpoint | None]

@@ -2,7 +2,10 @@
 
 import contextlib
 import socket
+from collections.abc import Iterator
+from contextvars import ContextVar
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 
@@ -20,6 +23,28 @@ START_MS = 60_000
 FETCH_MS = 2 * reader_process.TIMEOUT_MS
 """How long it may take to read a source's certificate and key."""
 RESULT_BYTES_MAX = 65_536
+REUSE_MS = 20_000
+"""An older helper gets no further request, because systemd limits how long each may run."""
+
+
+class _Connection(NamedTuple):
+    stream: socket.socket
+    opened_ms: int
+
+
+_idle: ContextVar[dict[str, _Connection] | None] = ContextVar("idle", default=None)
+
+
+@contextlib.contextmanager
+def reuse_connections() -> Iterator[None]:
+    """Let one helper process serve the requests of this block."""
+    idle: dict[str, _Connection] = {}
+    try:
+        with _idle.set(idle):
+            yield
+    finally:
+        for connection in idle.values():
+            connection.stream.close()
 
 
 def send(
@@ -32,17 +57,21 @@ def send(
     """
     name = Path(address).stem
     try:
-        with socket.socket(socket.AF_UNIX) as connection:
+        with contextlib.ExitStack() as cleanup:
             waiter.extend_heartbeat_deadline(START_MS)
-            connection.settimeout(START_MS / 1000)
-            connection.connect(address)
-            connection.sendall(msgspec.json.encode(request))
-            connection.shutdown(socket.SHUT_WR)
+            connection = _take_idle(address) or _connect(address)
+            stream = cleanup.enter_context(connection.stream)
+            stream.settimeout(START_MS / 1000)
+            stream.sendall(msgspec.json.encode(request) + b"\n")
             # The helper may reload the running parts of a unit, start the failed ones, and then
             # run a command.
             work_ms = FETCH_MS if request.fetch else 3 * reload_ms
-            raw = _receive(connection, boottime_ms() + START_MS + work_ms, waiter)
-        return decode_json(raw, DeployResult)
+            raw = _receive(stream, boottime_ms() + START_MS + work_ms, waiter)
+            result = decode_json(raw, DeployResult)
+            if not result.step and (idle := _idle.get()) is not None:
+                idle[address] = connection
+                cleanup.pop_all()
+            return result
     except (FileNotFoundError, ConnectionRefusedError, PermissionError) as error:
         problem = (
             f"cannot connect to the root helper: {error.strerror}; run sudo systemctl enable --now "
@@ -63,6 +92,23 @@ def describe_if_stopped(address: str) -> str:
     )
 
 
+def _take_idle(address: str) -> _Connection | None:
+    connection = (_idle.get() or {}).pop(address, None)
+    if connection and boottime_ms() - connection.opened_ms >= REUSE_MS:
+        connection.stream.close()
+        return None
+    return connection
+
+
+def _connect(address: str) -> _Connection:
+    with contextlib.ExitStack() as cleanup:
+        stream = cleanup.enter_context(socket.socket(socket.AF_UNIX))
+        stream.settimeout(START_MS / 1000)
+        stream.connect(address)
+        cleanup.pop_all()
+    return _Connection(stream, boottime_ms())
+
+
 def _receive(connection: socket.socket, deadline_ms: int, waiter: HookProcessWaiter) -> bytes:
     connection.setblocking(False)  # noqa: FBT003 (positional only)
     raw = b""
@@ -74,14 +120,6 @@ def _receive(connection: socket.socket, deadline_ms: int, waiter: HookProcessWai
             if not (chunk := connection.recv(RESULT_BYTES_MAX)):
                 break
             raw += chunk
-            if _has_left_reader_behind(raw):
+            if raw.endswith(b"\n"):
                 break
     return raw
-
-
-def _has_left_reader_behind(raw: bytes) -> bool:
-    """Systemd keeps the connection open for as long as any process of the helper is left."""
-    try:
-        return decode_json(raw, DeployResult).is_stalled
-    except MalformedMessageError:
-        return False

@@ -34,41 +34,22 @@ from workers.renewal.outcomes import FailedStep
 from workers.renewal.services import trust_changes
 from workers.renewal.services.load_record import LoadRecordFile
 from workers.renewal.services.reloader import Reloader
+from workers.renewal.services.shared_reloads import SharedReloads
 
 COMPARE_EVERY_S = 900
 """For files that only the root helper can see. Each comparison starts a process."""
 
 
-class SharedReloads:
-    """Tracks the units that have reloaded since any service last copied files for them."""
-
-    def __init__(self) -> None:
-        self._was_restarted: dict[str, bool] = {}
-
-    def note_copy(self, config: ServiceDescription) -> None:
-        for unit in list_units(config):
-            self._was_restarted.pop(unit, None)
-
-    def note_reload(self, config: ServiceDescription) -> None:
-        self._was_restarted |= dict.fromkeys(list_units(config), config.restart)
-
-    def covers(self, config: ServiceDescription) -> bool:
-        """Return whether a service's units have loaded all that was copied for them."""
-        if config.root_command:
-            return False
-        enough = {True} if config.restart else {True, False}
-        return all(self._was_restarted.get(unit) in enough for unit in list_units(config))
-
-
-def list_units(config: ServiceDescription) -> set[str]:
-    """Return a service's units in one spelling. A container that is restarted counts as one."""
-    if config.container and config.restart:
-        return {f"{config.engine} {config.container}"}
-    return {unit.removesuffix(".service") for unit in config.destination.units}
-
-
 class ServiceHooks(HookSet):
-    """Copies a service's certificate, CA and CRL files into place, and makes it load them."""
+    """Copies a service's certificate, CA and CRL files into place, and makes it load them.
+
+    Attributes:
+        may_stage: The next deployment only copies the files, and reloads once it is resumed.
+        is_staged: A deployment is waiting for that.
+        owes_reload: See `LoadRecord`.
+        is_reload_deferred: Returns whether a running command will reload the proxy.
+        is_served: Probes the ports, and returns whether they have the live certificate.
+    """
 
     def __init__(
         self,
@@ -90,7 +71,12 @@ class ServiceHooks(HookSet):
         self.fetch_source = self._reloader.fetch_source
         self._edits_copies = self._loaded.read().edits_copies
         self._copied_ahead: list[str] = []
+        self._staged_files: dict[str, bytes] = {}
+        self.may_stage = self.is_staged = False
+        self.owes_reload = self._loaded.read().owes_reload
         self.on_reload: Callable[[], None] = lambda: None
+        self.is_reload_deferred: Callable[[], bool] = lambda: False
+        self.is_served: Callable[[], bool] = lambda: False
 
     def begin_cert_add(self) -> None:
         """Let the next deployment do what only `cert add` may, even after a long approval."""
@@ -193,6 +179,17 @@ class ServiceHooks(HookSet):
         return self._deliver_trust_files(event, environment, retry=retry)
 
     @override
+    def stage(self, event: str, live: Path) -> bool:
+        if not self.may_stage:
+            return False
+        files = self._read_certificate_files(live) | self._read_ca_and_crl_files()
+        result = self._copy_certificate(files, event)
+        # After a failure, the rest of the deployment copies again and reports the error.
+        self._staged_files = {} if result.step or result.kept_foreign_ca else files
+        self.is_staged = True
+        return True
+
+    @override
     def run_after_rollback(self, event: str, environment: Mapping[str, str]) -> list[HookRun]:
         self._reloader.prepare_rollback()
         return super().run_after_rollback(event, environment)
@@ -215,7 +212,11 @@ class ServiceHooks(HookSet):
         live = Path(environment["CERTMESH_LIVE_DIR"])
         trust_files = self._read_ca_and_crl_files()
         self._copied_ahead = []
-        result = self._copy_and_reload(self._read_certificate_files(live) | trust_files, event)
+        is_deferred = self.is_reload_deferred()
+        files = self._read_certificate_files(live) | trust_files
+        result = self._load_certificate(files, event, is_deferred=is_deferred)
+        self._loaded.update(owes_reload=is_deferred)
+        self.owes_reload = is_deferred
         self.is_reload_skipped = result.is_skipped
         if result.step:
             return [self._describe_failure(event, result)]
@@ -223,9 +224,42 @@ class ServiceHooks(HookSet):
         self._record_trust_edits(trust_files, runs, has_reloaded=True)
         # Even if the command has failed, because a deployment is retried as a whole.
         if trust_files and not result.kept_foreign_ca:
-            self._record_delivery(trust_files, has_reloaded=True)
+            self._record_delivery(trust_files, has_reloaded=not is_deferred)
         self._record_certificate_edits(live)
         return runs
+
+    def _load_certificate(
+        self, files: dict[str, bytes], event: str, *, is_deferred: bool
+    ) -> DeployResult:
+        """Copy the files unless they were staged, and reload unless something else loads them."""
+        is_copied = self._staged_files == files
+        self._staged_files = {}
+        is_covered = is_copied and self._reloads.covers(self._config)
+        if not (is_deferred or is_covered or self._has_command_reloaded(files)):
+            return self._copy_and_reload(files, event)
+        result = DeployResult() if is_copied else self._copy_certificate(files, event)
+        if not result.step:
+            self._loaded.update(is_adding=False)
+        return result
+
+    def _has_command_reloaded(self, files: Mapping[str, bytes]) -> bool:
+        """Return whether the command that wrote a site has left the node nothing to load."""
+        follows_command = self.owes_reload or self._loaded.read().is_adding
+        if not (self._config.backend and follows_command):
+            return False
+        return not self._needs_reload(files, if_unknown=True) and self.is_served()
+
+    def _copy_certificate(self, files: dict[str, bytes], event: str) -> DeployResult:
+        self._reloads.note_copy(self._config)
+        is_new = not self.has_had_trust_files()
+        return self._reloader.copy(files, keep_foreign_ca=is_new, is_adding=self._is_adding(event))
+
+    def _is_adding(self, event: str) -> bool:
+        if event in DIRECTORY_EVENTS and self._loaded.read().is_adding:
+            return True
+        # An earlier release may have taken the `cert add`, and left no record.
+        has_record = self.has_had_trust_files() or path_checks.exists(self._loaded.path)
+        return event == "issued" and not has_record
 
     def _deliver_trust_files(
         self, event: str, environment: Mapping[str, str], *, retry: bool
@@ -260,9 +294,7 @@ class ServiceHooks(HookSet):
     def _copy_and_reload(self, files: dict[str, bytes], event: str) -> DeployResult:
         is_deployment = event in DIRECTORY_EVENTS
         is_new = not self.has_had_trust_files()
-        # An earlier release may have taken the `cert add`, and left no record.
-        is_first = event == "issued" and is_new and not path_checks.exists(self._loaded.path)
-        is_adding = is_first or (is_deployment and self._loaded.read().is_adding)
+        is_adding = self._is_adding(event)
         request = DeployRequest(
             self._config.label, files, reload=True, keep_foreign_ca=is_new, is_adding=is_adding
         )

@@ -22,6 +22,7 @@ class LoadRecord(msgspec.Struct, frozen=True):
     `crashes` counts the consecutive reloads and starts that a unit has not survived.
     `crl_digest` identifies the CRL of the last reload.
     `pid` is the main process of the container when it was last seen, during the boot `boot_id`.
+    `owes_reload` means that the last deployment left the reload to a command.
     """
 
     trust: trust_changes.TrustSummary | None = None
@@ -37,6 +38,7 @@ class LoadRecord(msgspec.Struct, frozen=True):
     pid: int = 0
     boot_id: str = ""
     successor: str = ""
+    owes_reload: bool = False
 
 
 class LoadRecordFile:

@@ -38,7 +38,7 @@ from broker.wire.hostname import is_dns_name
 from broker.wire.node import Membership
 from workers.renewal import probe
 from workers.renewal.hook import HookProcessWaiter
-from workers.renewal.services import renewer
+from workers.renewal.services import helper_client, renewer
 from workers.renewal.services.checked_sites import CheckedSites
 from workers.renewal.services.context import FindPrimary, NodeContext
 from workers.renewal.services.reports import report_corrupt_config
@@ -90,6 +90,7 @@ class ServiceCertManager:
         self._renew_at = 0.0
         self._trust_stats: tuple[str, ...] = ()
         self._host_stamp = ""
+        self._early: list[renewer.ServiceRenewer] = []
 
     def maintain(
         self,
@@ -113,7 +114,10 @@ class ServiceCertManager:
         self._node.checked.refresh()
         self._refresh_policy_if_due(fetch_renew_at)
         trust_stats = tuple(map(get_crl_file_inode_and_mtime, self._watched))
-        with locks.lock_directory(self._directory, blocking=False) as acquired:
+        with (
+            locks.lock_directory(self._directory, blocking=False) as acquired,
+            helper_client.reuse_connections(),
+        ):
             services = self._load_active(labels) if acquired else []
             self._start_renewals(take_renewals() if services else ())
             self._handle_trust_change(services, trust_stats)
@@ -123,9 +127,24 @@ class ServiceCertManager:
             for service in self._iter_turns(services):
                 if until_ms is not None and boottime_ms() >= until_ms:
                     return 0
-                if service.maintain(issue, trust_stats, self._renew_at):
+                if self._take_turn(service, services, issue, trust_stats):
                     on_change()
         return SOON_MS if any(s.is_waiting or s.awaits_restart for s in services) else None
+
+    def _take_turn(
+        self,
+        service: renewer.ServiceRenewer,
+        services: list[renewer.ServiceRenewer],
+        issue: IssueCertificate,
+        trust_stats: tuple[str, ...],
+    ) -> bool:
+        """Maintain a service, but hold a reload that the others of its proxy may need too."""
+        group = [one for one in services if one.proxy == service.proxy] if service.proxy else []
+        if len(group) > 1 and service.stage(issue, trust_stats, self._renew_at):
+            self._early += (one for one in group if one.renew_if_nearly_due())
+        if service.is_staged and boottime_ms() < service.held_until_ms:
+            return False
+        return service.maintain(issue, trust_stats, self._renew_at)
 
     def _start_renewals(self, renewals: ServiceRenewals) -> None:
         for renewal in renewals:
@@ -171,9 +190,16 @@ class ServiceCertManager:
     ) -> Iterator[renewer.ServiceRenewer]:
         """Yield each service, and on a timer member again while it may be restarting.
 
-        Those for which a command waits come first.
+        Those for which a command waits come first. Staged ones are released once all have had a
+        turn, which may take several iterations, so that the first reload serves them all.
         """
+        self._early = []
         yield from sorted(services, key=lambda one: (not one.has_command, one.handled_ms))
+        yield from self._early
+        staged = [service for service in services if service.is_staged]
+        for service in staged:
+            service.held_until_ms = 0
+        yield from staged
         waiter = self._node.waiter
         until_ms = boottime_ms() + probe.WAIT_MS
         is_last = not has_once_flag()

@@ -43,8 +43,13 @@ class Reloader:
         self._next_look_ms = self._pid = 0
         self.container = container_watch.ContainerWatch(config, self._loaded, self._send)
 
-    def copy(self, files: dict[str, bytes], *, keep_foreign_ca: bool = False) -> DeployResult:
-        return self._send(DeployRequest(self._config.label, files, keep_foreign_ca=keep_foreign_ca))
+    def copy(
+        self, files: dict[str, bytes], *, keep_foreign_ca: bool = False, is_adding: bool = False
+    ) -> DeployResult:
+        label = self._config.label
+        return self._send(
+            DeployRequest(label, files, keep_foreign_ca=keep_foreign_ca, is_adding=is_adding)
+        )
 
     def fetch_source(self, keep: tuple[str, ...]) -> DeployResult:
         return self._send(DeployRequest(self._config.label, {}, fetch=True, keep=keep))
@@ -53,7 +58,7 @@ class Reloader:
         return not self._send(DeployRequest(self._config.label, files, verify=True)).step
 
     def copy_and_reload(self, request: DeployRequest, *, is_deployment: bool) -> DeployResult:
-        """Take both steps in one request, because each request starts the root helper."""
+        """Take both steps in one request, because a request may start the root helper."""
         record = self._loaded.read()
         if _has_given_up(record) and not is_deployment:
             return self._send(request)

@@ -32,9 +32,9 @@ from workers.renewal import outcomes
 from workers.renewal.deployment import machine
 from workers.renewal.deployment.probe_policy import CHECK_INTERVAL_MS, get_next_check_ms
 from workers.renewal.deployment.records import DeploymentHealth, DeploymentRecord
-from workers.renewal.services import helper_client, reports, setup
+from workers.renewal.services import helper_client, reports, setup, shared_reloads
 from workers.renewal.services.context import NodeContext
-from workers.renewal.services.hooks import ServiceHooks, list_units
+from workers.renewal.services.hooks import ServiceHooks
 from workers.renewal.services.issuance import REFUSALS
 from workers.renewal.services.site_tracker import SiteTracker
 from workers.renewal.services.supplier import IssueCertificate, Request
@@ -50,6 +50,9 @@ TRUST_CHECK_MS = 3_600_000
 APPROVAL_POLL_MS = 2_000
 APPROVAL_FAST_POLLS = 300
 """While names await approval, ask this often this many times, and then at `backoff_min`."""
+HOLD_MS = 60_000
+EARLY_FRACTION = 0.98
+"""A certificate that is this far on the way to its renewal joins another's, to share the reload."""
 RESTART = "restart the service so that it loads the new files, or give it a reload command"
 OLD_CRL = "it lacks the current CRL, so it may admit revoked clients"
 NO_CRL = "it may admit revoked clients, because it gets no CRL until it has a new certificate"
@@ -61,6 +64,8 @@ class ServiceRenewer:
     Attributes:
         handled_ms: When this service last had work to do.
         units: The systemd units that it reloads.
+        proxy: The proxy among them, whose reload other services' certificates may share.
+        held_until_ms: How long a staged deployment waits for those of the others.
         unsaved_report: The current report, if it could not be written to the status file.
     """
 
@@ -78,7 +83,8 @@ class ServiceRenewer:
             node.paths, node.settings, node.waiter, node.meter, config, node.reloads
         )
         self._sites = SiteTracker(node, config, self._hooks)
-        self.units = list_units(config)
+        self.units = shared_reloads.list_units(config)
+        self.proxy = shared_reloads.find_proxy(config)
         self._deployer = setup.build_deployer(node, directory, label, config, self._hooks)
         self._state = DeploymentRecord()
         self._status = read_status(directory, label)
@@ -103,6 +109,16 @@ class ServiceRenewer:
         self._renew_at = self.handled_ms = 0
         self._fraction = 0.0
         self._asked_id = self._status.report.answered
+        self._before_renewal: DeploymentRecord | None = None
+        self._is_early = False
+        self.held_until_ms = self._next_early_ms = 0
+        self._hooks.is_reload_deferred = self._is_reload_deferred
+        self._hooks.is_served = self._is_served
+
+    @property
+    def is_staged(self) -> bool:
+        """Whether a certificate is copied, and `maintain` has yet to reload and probe."""
+        return self._hooks.is_staged
 
     @property
     def is_withdrawn(self) -> bool:
@@ -151,6 +167,36 @@ class ServiceRenewer:
         if self._pending is Request.NONE:
             self._pending = Request.RENEW
 
+    def renew_if_nearly_due(self) -> bool:
+        """Have the next turn look for a new certificate early. Return whether it will."""
+        is_failing = self._renewal.failures or self._state.health.needs_retry
+        if self.is_staged or is_failing or boottime_ms() < self._next_early_ms:
+            return False
+        self._next_early_ms = boottime_ms() + HOLD_MS
+        self._is_early = True
+        self._renewal.due_ms = 0
+        return True
+
+    def stage(self, issue: IssueCertificate, trust_stats: tuple[str, ...], fraction: float) -> bool:
+        """Do a due renewal up to the reload, and leave the rest to `maintain`.
+
+        Return whether that has staged a certificate for which no command has asked.
+        """
+        self._wake_tasks(trust_stats, fraction)
+        if self._before_renewal or boottime_ms() < self._renewal.due_ms:
+            return False
+        # A retry goes alone, or a certificate that the proxy rejects would fail the others again.
+        if self._deployer.state_file.read().health.needs_retry or not self._is_configured():
+            return False
+        is_routine = self._pending is Request.NONE
+        self._hooks.may_stage = True
+        try:
+            self._begin_renewal(issue)
+        finally:
+            self._hooks.may_stage = False
+        self.held_until_ms = boottime_ms() + HOLD_MS
+        return is_routine and self.is_staged
+
     def maintain(
         self, issue: IssueCertificate, trust_stats: tuple[str, ...], fraction: float
     ) -> bool:
@@ -159,21 +205,25 @@ class ServiceRenewer:
         `trust_stats` changes with the node's CA file, CRL and own certificate. `fraction` is the
         policy's `renew_at`.
         """
-        self._wake_tasks(trust_stats, fraction)
+        if self._before_renewal is None:
+            self._wake_tasks(trust_stats, fraction)
         now_ms = boottime_ms()
         due_ms = min(self._renewal.due_ms, self._trust.due_ms, self._check.due_ms)
         has_new_verdict = self._read_verdict()
-        if now_ms < due_ms and not (self._sites.has_news or has_new_verdict):
+        has_news = self._sites.has_news or has_new_verdict or self._before_renewal is not None
+        if now_ms < due_ms and not has_news:
             return False
         if not self._is_configured():
             return False  # removed while another service was being handled
         self.handled_ms = now_ms
+        self._finish_renewal()
         if now_ms >= self._check.due_ms and self._pending is Request.NONE:
             self._check_deployment()
             if not self._is_configured():
                 return False  # removed meanwhile, so its missing key must not be replaced
         if now_ms >= self._renewal.due_ms:
-            self._attempt_renewal(issue)
+            self._begin_renewal(issue)
+            self._finish_renewal()
         if (pause_ms := self._supplier.get_pause_ms_max()) is not None:
             self._renewal.due_ms = min(self._renewal.due_ms, boottime_ms() + pause_ms)
         if now_ms >= self._trust.due_ms:
@@ -219,6 +269,8 @@ class ServiceRenewer:
                 self._renewal.due_ms = 0  # the new CRL may list this service
         if self._state.progress.phase in {"reloading", "rolling_back"} and not self._renewal.error:
             self._renewal.due_ms = min(self._renewal.due_ms, self._check.due_ms)  # to resume it
+        if not self._renewal.failures and self._is_reload_overdue():
+            self._renewal.due_ms = 0
         if self._needs_extra_checks() and self._deployer.observer.is_due(self._state):
             self._check.due_ms = 0
 
@@ -269,14 +321,26 @@ class ServiceRenewer:
         is_broken = record is not None and record.step == "probe"
         return f"{self._hooks.stamp_copies()} {is_broken}" if self._config.place else ""
 
-    def _attempt_renewal(self, issue: IssueCertificate) -> None:
-        """Run `_renew`, record its error, and schedule the next attempt."""
-        before = self._deployer.state_file.read()
+    def _begin_renewal(self, issue: IssueCertificate) -> None:
+        """Run `_renew`, and record its error."""
+        self._before_renewal = self._deployer.state_file.read()
         self._renew_at = 0
         request = self._pending
         self._pending = Request.NONE
         with self._renewal.record_errors(self._label, "issue"):
             self._renew(issue, request)
+
+    def _finish_renewal(self) -> None:
+        """Complete a staged deployment, and schedule the next attempt."""
+        if (before := self._before_renewal) is None:
+            return
+        self._before_renewal = None
+        if self.is_staged:
+            self._hooks.is_staged = False
+            # An error of the request stays, and the retry resumes a deployment that fails here.
+            task = RecurringTask() if self._renewal.error else self._renewal
+            with task.record_errors(self._label, "issue"):
+                self._deployer.resume_interrupted_deployment()
         live = self._deployer.store.load_live_certificate()
         state = self._deployer.state_file.read()
         if state != before:
@@ -310,6 +374,8 @@ class ServiceRenewer:
     def _renew(self, issue: IssueCertificate, request: Request) -> None:
         """Repair the stored files, finish what was interrupted, and renew or deploy as needed."""
         deployer = self._deployer
+        fraction = self._fraction * (EARLY_FRACTION if self._is_early else 1)
+        self._is_early = False
         if request is Request.ADD:
             self._hooks.begin_cert_add()
             self._sites.begin_cert_add(self._command.reset_crl_test)
@@ -318,7 +384,24 @@ class ServiceRenewer:
             deployer.resume_interrupted_deployment()
         if request is not Request.NONE or self._note_revocation():
             deployer.reset_retries()
-        self._supplier.supply(issue, request, self._fraction)
+        try:
+            self._supplier.supply(issue, request, fraction)
+        finally:  # also while the CA is away
+            is_overdue = not self.is_staged and self._is_reload_overdue()
+            if is_overdue and (live := deployer.store.load_live_certificate()):
+                deployer.redeploy(live)
+
+    def _is_reload_deferred(self) -> bool:
+        is_asked = self._command.defers_reload and self._config.backend and not self._config.probes
+        return bool(is_asked) and self._is_command_running()
+
+    def _is_reload_overdue(self) -> bool:
+        """Return whether the command that was to reload the proxy may not have done so."""
+        return self._hooks.owes_reload and not self._is_reload_deferred()
+
+    def _is_served(self) -> bool:
+        live = self._deployer.store.load_live_certificate()
+        return live is not None and self._deployer.observer.is_served(live)
 
     def _note_revocation(self) -> bool:
         """Return True, once, if we have given up on replacing a certificate that is now revoked."""
@@ -473,16 +556,17 @@ class ServiceRenewer:
 
     def _is_abandoned(self) -> bool:
         """Return whether the command that had yet to write the service's site has exited."""
-        if not self._config.unfinished:
-            return False
+        return bool(self._config.unfinished) and not self._is_command_running()
+
+    def _is_command_running(self) -> bool:
         with (
             contextlib.suppress(OSError),
             locks.lock_file(
                 self._directory / self._label / COMMAND_LOCK_FILE, blocking=False
             ) as is_free,
         ):
-            return is_free
-        return True
+            return not is_free
+        return False
 
     def _iter_trust_faults(self, record: DeploymentHealth | None) -> Iterator[reports.Fault]:
         if not self._trust.error:
