@@ -16,6 +16,7 @@ from broker.cli.commands.backup.restore import (
     verify_or_restore_backup,
 )
 from broker.cli.commands.backup.schedule import schedule
+from broker.cli.commands.host.replacement import suggest_file
 from broker.cli.context import SETTINGS_FILE, CLIContext
 from broker.cli.node import subprocesses
 from broker.cli.node.home import NodeHome, check_not_enrolled
@@ -399,6 +400,8 @@ def _print_backup_info(ctx: CLIContext, command: str, info: RestoreResult) -> No
         screen.line("to finish, once the node is up and your programs have their configuration:")
     for step in info.replacement:
         screen.line(t"  {format_step(step)}")
+    for line in suggest_file(info.replacement):
+        screen.line(line)
 
 
 def _describe_backup_contents(info: RestoreResult) -> str:

@@ -4,6 +4,7 @@ from collections.abc import Iterator, Sequence
 
 from broker.cli.context import CLIContext
 from broker.common.errors import ForbiddenError, MeshError, NotFoundError
+from broker.common.sentences import Command
 from broker.wire.console_api import CreateInviteBody
 from broker.wire.hosts.replacement import ReplacementStep, format_step
 from broker.wire.hosts.roster import GetMember, MemberView
@@ -57,3 +58,11 @@ def _format_steps(title: str, steps: Sequence[ReplacementStep]) -> Iterator[str]
             yield heading
         for step in chosen:
             yield f"  {format_step(step).text}"  # not for this shell, but the new host's
+        yield from suggest_file(chosen)
+
+
+def suggest_file(steps: Sequence[ReplacementStep]) -> Iterator[str]:
+    """Yield a shell comment if one command could replace several of the steps."""
+    if sum("--backend" in step.command.split() for step in steps) > 1:
+        command = Command("certmesh cert apply FILE").text
+        yield f"  # if you keep these sites in a file, `{command}` replaces the --backend lines"
