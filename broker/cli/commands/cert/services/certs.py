@@ -176,22 +176,21 @@ class ServiceFiles(msgspec.Struct, frozen=True):
             )
         return reply.changed
 
+    def read_answer(self, request: CommandRequest) -> ServiceStatus | None:
+        status = self.read_status()
+        return status if status.request_id == request.request_id and not status.is_probing else None
+
     def wait(
         self, ctx: CLIContext, config: ServiceDescription, request: CommandRequest
     ) -> ServiceStatus | None:
         """Wait for the node to carry out a request. Return None if it has not answered in time."""
 
         def read_answer(*, approved: bool) -> ServiceStatus | None:
-            status = self.read_status()
-            is_answer = status.request_id == request.request_id and not status.is_probing
-            return status if is_answer and not (approved and status.awaits_approval) else None
+            status = self.read_answer(request)
+            return None if status and approved and status.awaits_approval else status
 
-        _wake_node(ctx)
-        timeout_ms = REQUEST_TIMEOUT_MS + (config.probe_wait_ms if config.probes else 0)
-        # A rollback reloads the service a second time.
-        timeout_ms += (
-            2 * config.hook_timeout_ms * (bool(config.command) + config.destination.has_reload)
-        )
+        wake_node(ctx)
+        timeout_ms = compute_timeout_ms(config)
         status = poll_until_result_or_timeout(
             lambda: read_answer(approved=False), ctx.get_timeout_ms_or_default(timeout_ms)
         )
@@ -212,7 +211,14 @@ class ServiceFiles(msgspec.Struct, frozen=True):
         )
 
 
-def _wake_node(ctx: CLIContext) -> None:
+def compute_timeout_ms(config: ServiceDescription) -> int:
+    """Return how long the node may take for a request. A rollback reloads a second time."""
+    reloads = 2 * (bool(config.command) + config.destination.has_reload)
+    probe_ms = config.probe_wait_ms if config.probes else 0
+    return REQUEST_TIMEOUT_MS + probe_ms + reloads * config.hook_timeout_ms
+
+
+def wake_node(ctx: CLIContext) -> None:
     """Have the node look for requests now. If this fails, it does so within a few seconds."""
     with suppress(MeshError):
         api = ctx.create_api_client()
