@@ -16,8 +16,15 @@ from broker.common.clock import wall_clock_s
 from broker.common.display import wildcards
 from broker.common.display.formatting import group_digits, short_id
 from broker.common.duration import format_age, format_due_in
-from broker.common.errors import ConflictError, NotFoundError
-from broker.common.sentences import Wording
+from broker.common.errors import (
+    ApprovalExpiredError,
+    ConflictError,
+    NameNotAllowedError,
+    NotFoundError,
+)
+from broker.common.runtime.exit_codes import Exit
+from broker.common.sentences import Sentence, Wording
+from broker.common.text import abbreviate_list
 from broker.wire.hosts.approval import (
     SERVICE_METHOD,
     ApprovalListView,
@@ -25,6 +32,7 @@ from broker.wire.hosts.approval import (
     GetApproval,
     JoinApprovalRequest,
 )
+from broker.wire.monitoring.problems import ProblemCode
 from broker.wire.stored_wording import read_commands
 
 REQUEST_KINDS = {
@@ -139,18 +147,72 @@ def _build_approval_summary_rows(
 
 
 @approval.command()
-@click.argument("approval_id", metavar="ID")
+@click.argument("approval_id", metavar="ID", default="")
+@click.option(
+    "--from",
+    "host",
+    default="",
+    metavar="HOST",
+    help="Instead of ID: list all waiting requests of this host's services, and approve them.",
+)
 @click.option("--reason", default="", help="Reason to record in the audit log.")
 @share_option
 @pass_session
-def approve(ctx: CLIContext, *, approval_id: str, reason: str, share: bool) -> None:
+def approve(ctx: CLIContext, *, approval_id: str, host: str, reason: str, share: bool) -> int:
     """Approve a request.
 
     First check that the joining host or the ACME client shows the same verification phrase. A
     service has none, so check its host and its names. ID can be a request ID, a prefix of one, or
     the name of a host or service.
     """
+    if bool(approval_id) == bool(host):
+        raise click.UsageError("give either an ID or --from HOST")
+    if host and share:
+        raise click.UsageError("--share takes one request; give its ID instead of --from")
+    if host:
+        return _approve_services(ctx, host.lower(), reason)
     _approve_or_deny_join_request(ctx, approval_id, "approve", reason, share=share)
+    return Exit.OK
+
+
+def _approve_services(ctx: CLIContext, host: str, reason: str) -> int:
+    """Approve by ID, so that the host cannot change a request after the operator has read it."""
+    api = ctx.create_api_client()
+    pending = api.get("/v1/approvals?state=pending", ApprovalListView).approvals
+    requests = [one for one in pending if (one.method, one.source) == (SERVICE_METHOD, host)]
+    by_note: dict[str, list[JoinApprovalRequest]] = {}
+    for request in requests:
+        by_note.setdefault(request.note, []).append(request)
+    for note, group in by_note.items():
+        ctx.screen.print_note(t"{read_commands(note)}:")
+        for request in group:
+            ctx.screen.print_note(f"  {request.host}: {', '.join(request.sans)}")
+    if requests:
+        ctx.confirm(f"Grant {host} these names?")
+    approved = []
+    for request in requests:
+        decision = DecideApproval(
+            request.approval_id, approve=True, reason=reason, method=SERVICE_METHOD
+        )
+        try:
+            approved.append(api.call(decision).approval)
+        except (ApprovalExpiredError, ConflictError, NameNotAllowedError, NotFoundError) as error:
+            hint = Sentence(t"; {error.marked_hint}") if error.hint else ""
+            ctx.screen.warn(
+                ProblemCode.SERVICE_PROBLEM,
+                t"{request.host} was not approved: {error.marked_detail}{hint}",
+                request.host,
+            )
+    ctx.screen.report_all(wildcards.list_problems([name for one in approved for name in one.sans]))
+    if ctx.json:
+        view = to_json_value(ApprovalListView(tuple(approved)))
+        ctx.screen.print_json("approval-approve-from", view | {"changed": bool(approved)})
+    elif approved:
+        ctx.screen.line(f"approved {abbreviate_list([one.host for one in approved])}")
+        ctx.screen.print_note(f"{host} gets the certificates at its next attempt")
+    elif not requests:
+        ctx.screen.line(f"no service of {host} has a waiting request")
+    return Exit.OK if len(approved) == len(requests) else Exit.ATTENTION
 
 
 @approval.command()

@@ -103,7 +103,7 @@ class DetailParts(Body, frozen=True):
     hint: ids.Text = ""
 
 
-class DeploymentReport(Body, frozen=True):
+class DeploymentReport(Body, frozen=True, omit_defaults=True):
     """The state of one service certificate on the node that deploys it.
 
     `serial` and `not_after` describe the certificate that is really deployed, which is not the

@@ -294,6 +294,22 @@ def test_sites_are_unclosable_without_the_unit(host):
     asyncio.run(run())
 
 
+def test_removed_site_is_unclosable_only_if_a_connection_may_outlast_it(host):
+    async def run():
+        async with host.running():
+            await host.visit("anna", "chat")
+            await host.visit("anna", "wiki", upgrade="")
+            for label in ("chat", "wiki"):
+                (site_records.DIRECTORY / f"{label}.json").unlink()
+            site_lists.disallow(host.node, "ben", "chat")
+            assert (await host.settle()).unclosable == ("chat",)
+            await host.visit("anna", "wiki")  # an edited file has stayed in use
+            site_lists.disallow(host.node, "ben", "wiki")
+            assert (await host.settle()).unclosable == ("chat", "wiki")
+
+    asyncio.run(run())
+
+
 def close_as_root(host, service, client):
     request = messages.Request((messages.Target(service, client, should_close=True),))
     return handler.handle(host.paths.home, request)

@@ -5,11 +5,14 @@ import threading
 
 import pytest
 from cryptography import x509
+from msgspec.structs import replace
 
 from broker.common.deploy import helper, units
 from broker.common.deploy.messages import Destination
 from broker.common.deploy.service import COMMAND_LOCK_FILE, read_status
 from broker.common.runtime import locks
+from broker.server.engine.host_reports.deployments import shorten_to_fit
+from broker.wire.certificates.deployments import DEPLOYMENTS_MAX
 from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.workers.service_cert_harness import DAY_S, ServiceCertHarness
 from workers.renewal import probe
@@ -203,3 +206,10 @@ def test_one_helper_process_serves_an_iteration_until_a_request_fails(proxy, hom
         thread.join(5)
     # The first service fails twice, with its certificate and its CRL. The others share a process.
     assert [thread.is_alive() for thread in threads] == [False] * 3
+
+
+def test_reports_of_as_many_sites_as_a_host_may_have_keep_their_setup(running):
+    running.submit(renew=True, has_list=True, networks=("192.168.0.0/16", "100.64.0.0/10"))
+    running.count_reloads()
+    report = replace(running.harness.report, place="/etc/ssl/certmesh/wiki")
+    assert shorten_to_fit((report,) * DEPLOYMENTS_MAX)[-1].setup == report.setup

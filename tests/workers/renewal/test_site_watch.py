@@ -116,6 +116,14 @@ def test_new_site_is_tested_without_a_restart(host):
     assert host.list_passed(40) == [(PHOTOS, WIKI)]
 
 
+def test_end_of_the_last_site_is_reported_once(host):
+    host.list_sites(PHOTOS)
+    host.run()
+    host.list_sites()
+    assert [one for one in host.run() if isinstance(one, ReportSites)] == [ReportSites()]
+    assert host.list_passed(60) == []
+
+
 def test_new_bundle_starts_an_inspection_and_then_reports_a_test(host):
     host.list_sites(PHOTOS)
     host.run()

@@ -48,6 +48,8 @@ class ConnectionCloser:
         self._table = ConnectionTable(self._load())
         self._services: set[str] = set()
         self._unfollowed: set[str] = set()
+        self._upgraded = self._table.list_services()  # the saved table does not tell
+        self._ended: set[str] = set()
         self._records_time: float | None = None
         self._socket = root_sockets.locate(paths.home, "disconnect")
         self._failed: set[str] = set()
@@ -64,11 +66,16 @@ class ConnectionCloser:
 
     def remember(self, site: admission.Site, request: web.BaseRequest, certificate: str) -> None:
         """Record the connection of a request that has been admitted."""
-        if self.names_clients(site.service):
+        is_upgrade = bool(request.headers.get(UPGRADE_HEADER))
+        is_followed = self.names_clients(site.service)
+        self._ended.discard(site.service)
+        if is_followed:
+            if is_upgrade:
+                self._upgraded.add(site.service)
             self._table.add(
                 request.headers.get(CLIENT_HEADER, ""),
                 Visit(site.service, site.proxy, certificate),
-                is_upgrade=bool(request.headers.get(UPGRADE_HEADER)),
+                is_upgrade=is_upgrade,
             )
 
     def judge(self, checker: admission.CertificateChecker) -> None:
@@ -93,6 +100,7 @@ class ConnectionCloser:
 
     def _list_unclosable(self, asked: set[str]) -> set[str]:
         """Return where connections may outlive a removal, given the sites that are in use."""
+        asked = asked - self._ended
         if not (self._services and os.access(self._socket, os.W_OK)):
             return asked | self._services
         unsure = self._failed | self._table.list_missed()
@@ -158,6 +166,11 @@ class ConnectionCloser:
             return
         self._records_time = changed_at
         sites = [site for site in site_records.list_all() if site.home == str(self._paths.home)]
+        # The reload that removes a site ends all its connections, except upgraded ones.
+        recorded = {site.label for site in sites}
+        lasting = self._upgraded | self._table.list_missed()
+        self._ended = (self._ended | (self._services - lasting)) - recorded
+        self._upgraded &= recorded
         self._services = {site.label for site in sites if messages.names_clients(site)}
         settled = self._services - {site.label for site in sites if site.trial}
         for service in self._unfollowed & settled:  # its earlier visitors outlast a reload

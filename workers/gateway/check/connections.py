@@ -104,6 +104,9 @@ class ConnectionTable:
     def judge(self, is_withdrawn: Callable[[Visit], bool]) -> None:
         self._withdrawn = set(filter(is_withdrawn, self._collect_visits()))
 
+    def list_services(self) -> set[str]:
+        return {visit.service for visit in self._collect_visits()}
+
     def list_closing(self) -> set[str]:
         return {visit.service for visit in self._withdrawn}
 

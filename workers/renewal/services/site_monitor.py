@@ -67,6 +67,9 @@ class SiteMonitor:
         if not scheduler.is_idle:
             return None
         self._follow_settings()
+        if self._reported is not None and not scheduler.sites:
+            ctx.ask(ReportSites(), Ack)  # or the broker would wait for their next test
+            self._reported = None
         is_due = any(map(scheduler.is_due, scheduler.sites))
         # The broker announces a new bundle with an event, so a quiet node need not ask.
         if not scheduler.sites or (not is_due and self._woken_ms == ctx.woken_ms):

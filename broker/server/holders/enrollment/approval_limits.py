@@ -22,7 +22,7 @@ HINT = Command("certmesh approval list", on="the CA")
 
 
 def check_approval_queue_has_room(
-    pending: Sequence[tuple[str, str]], source: str, host: str
+    pending: Sequence[tuple[str, str]], source: str, host: str, quota: int = PENDING_PER_SOURCE_MAX
 ) -> None:
     """Check that the queue can take a request for `host` from `source`.
 
@@ -43,7 +43,7 @@ def check_approval_queue_has_room(
             hint=HINT,
             retry_after_ms=RETRY_MS,
         )
-    if len(from_source) >= PENDING_PER_SOURCE_MAX:
+    if len(from_source) >= quota:
         raise ThrottledError(
             f"{len(from_source)} requests from {source} are already pending",
             hint=HINT,

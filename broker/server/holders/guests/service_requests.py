@@ -33,6 +33,7 @@ from broker.server.ledger.rows import ApprovalRow, GuestRow, MemberRow
 from broker.server.rules.policy.names import canonicalize_sans, make_tls_server_name
 from broker.server.rules.policy.rules import WILDCARD_PREFIX
 from broker.wire.base import Body
+from broker.wire.certificates.deployments import DEPLOYMENTS_MAX
 from broker.wire.certificates.guests import GuestUse, IssueServiceCertificate
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.events import WorkAvailable
@@ -40,7 +41,7 @@ from broker.wire.hosts.approval import SERVICE_METHOD, DecideApproval
 from broker.wire.ids import Service
 from broker.wire.journal.facts import ApprovalExpired, ApprovalRequested, NameTaken
 
-REQUEST_QUOTA = RateQuota(16, 600_000)
+REQUEST_QUOTA = RateQuota(2 * DEPLOYMENTS_MAX, 600_000)
 """New requests per member. It limits the journal rows if a decider denies each one at once."""
 NAMES_TEXT_LENGTH_MAX = 400
 
@@ -223,7 +224,7 @@ def _check_grantable(
 
 def _check_member_may_ask(guests: GuestState, caller: Caller, member: MemberRow) -> None:
     pending = guests.ledger.list_pending_approval_sources_and_hosts()
-    check_approval_queue_has_room(pending, member.host, host="")
+    check_approval_queue_has_room(pending, member.host, host="", quota=DEPLOYMENTS_MAX)
     quota_key = ("service request", member.member_id)
     if not guests.core.write_limiter.try_acquire(quota_key, caller.now_ms, REQUEST_QUOTA):
         raise errors.ThrottledError(

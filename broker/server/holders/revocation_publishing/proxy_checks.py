@@ -92,7 +92,7 @@ def report_sites(
     tests = site_reports.SiteTests(
         request.term, request.bundle_sequence, site_reports.fit_results(results)
     )
-    report = replace(_get_own_report(publishing.node), site_tests=tests)
+    report = replace(_get_own_report(publishing.node), site_tests=tests if results else None)
     record_own_reports(publishing.node, batch, host=report)
     return Ack()
 

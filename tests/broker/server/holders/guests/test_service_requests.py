@@ -19,10 +19,14 @@ from broker.common.errors import (
     NotFoundError,
     ThrottledError,
 )
-from broker.server.holders.enrollment.approval_limits import PENDING_PER_SOURCE_MAX
 from broker.server.holders.guests.service_requests import REQUEST_QUOTA
 from broker.wire.base import Ack
-from broker.wire.certificates.deployments import DeploymentReport, DeploymentsView, ListDeployments
+from broker.wire.certificates.deployments import (
+    DEPLOYMENTS_MAX,
+    DeploymentReport,
+    DeploymentsView,
+    ListDeployments,
+)
 from broker.wire.certificates.guests import (
     AuthorizeServiceCertificate,
     ChangeGuestNames,
@@ -189,9 +193,10 @@ def test_approval_fails_if_the_name_was_taken_or_the_member_revoked(pair: InProc
     assert list_pending(pair) == (second,)
 
 
+@pytest.mark.long
 def test_pending_and_new_requests_of_a_member_are_bounded(pair: InProcessMesh) -> None:
-    for round_number in range(REQUEST_QUOTA.burst // PENDING_PER_SOURCE_MAX):
-        names = [f"n{round_number}-{n}.home.arpa" for n in range(PENDING_PER_SOURCE_MAX)]
+    for round_number in range(REQUEST_QUOTA.burst // DEPLOYMENTS_MAX):
+        names = [f"n{round_number}-{n}.home.arpa" for n in range(DEPLOYMENTS_MAX)]
         requests = [file_request(pair, name, label=name.partition(".")[0]) for name in names]
         with pytest.raises(ThrottledError, match="already pending"):
             ask(pair, WIKI)
