@@ -17,6 +17,7 @@ from msgspec import UNSET, Meta, UnsetType
 
 from broker.cli.commands import dashboard
 from broker.cli.commands.backup.schedule import ScheduleResult
+from broker.cli.commands.cert.services.declared.result import FileApplied
 from broker.cli.commands.cert.services.guard.result import SiteGuarded
 from broker.cli.commands.cert.services.sites.rewrite import SitesRewritten
 from broker.cli.commands.config.share import SharingResult
@@ -289,6 +290,8 @@ ANSWERS: dict[str, Shape] = {
         None,
         {"service": str, "file": str, "text": str, "settings": str} | DRY | CHANGED,
     ),
+    "cert-apply": (FileApplied, {}),
+    "cert-export": (None, {"text": str, "services": list[str], "notes": list[str]}),
     "cert-guard": (SiteGuarded, {}),
     "cert-rewrite": (SitesRewritten, {}),
     "cert-remove": (None, {"service": str, "state": str, "revoked": bool} | CHANGED),

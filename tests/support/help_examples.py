@@ -12,7 +12,7 @@ MACHINE_COMMANDS = (
     *("trust", "cert add", "cert edit", "cert show", "cert remove", "cert renew", "cert check"),
     *("hook", "ssh enable", "ssh disable", "acme", "open", "dashboard enable", "device invite"),
     *("device probe", "device make", "backup restore", "ca destroy", "notify"),
-    *("doctor", "bugreport", "logs", "events", "cert guard"),
+    *("doctor", "bugreport", "logs", "events", "cert guard", "cert apply", "cert export"),
 )
 """These need workers, open ports, call other programs or change the machine, so they run in a
 container: tests/system/packaging/test_help_examples.py. All others run in the test's process:

@@ -78,6 +78,7 @@ PROXY = (
     "docker run -d --name proxy -p 80:80 -p 443:443 -v /srv/proxy:/etc/nginx web "
     "nginx -g 'daemon off;'"
 )
+SITES = r"""printf '[sites.notes]\nbackend = 3000\nallow = ["everyone"]\n'"""
 SCRIPTS = {
     "init": "on_birch; example",
     "join": "INVITE=$(certmesh invite create birch --json | field invite); on_birch /srv/birch; "
@@ -111,6 +112,8 @@ SCRIPTS = {
     ),
     **dict.fromkeys(("cert add", "cert edit", "cert show", "cert check", "hook"), "example"),
     **dict.fromkeys(("device probe", "cert remove"), "example"),
+    "cert apply": f"{SITES} >sites.toml; example",
+    "cert apply sites.toml --prune": f"{SITES} | sed s/notes/tasks/ >sites.toml; example",
     "backup restore": f"{BACKUP}; on_birch; example",
     "ca destroy": f"{BACKUP}; on_birch; "
     "certmesh backup restore $BACKUP_FILE --kit-file recovery-kit.txt --rehearse; example",

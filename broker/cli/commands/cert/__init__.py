@@ -8,6 +8,7 @@ _SUBCOMMANDS = {
     "add": "services.add:add",
     "edit": "services.edit:edit",
     "guard": "services.guard.command:guard",
+    "apply": "services.declared.command:apply",
     "list": "inventory:list_",
     "remove": "services.remove:remove",
     "rewrite": "services.sites.rewrite:rewrite",

@@ -1,0 +1,168 @@
+"""What `cert apply` is about to do, and its words for that."""
+
+import shlex
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import click
+
+from broker.cli.commands.cert.services.declared import lists
+from broker.cli.commands.cert.services.declared.entry import Entry, Kind
+from broker.cli.commands.cert.services.steps.records import Action, OptionChange, Step
+from broker.common.display.formatting import format_count
+from broker.common.text import abbreviate_list
+
+_SIGNS = {Action.ADD: "+", Action.CHANGE: "~", Action.REMOVE: "-"}
+_EXPLAINED_OPTIONS = {"allow", "network"}
+_ANYWHERE = "every address, also on the internet"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Proposal:
+    """Everything that one answer agrees to.
+
+    Attributes:
+        steps: Also those of the services that match the file.
+        syncs: What --sync-lists does.
+        prunable: The services that only --prune would remove.
+    """
+
+    file: Path
+    entries: Sequence[Entry]
+    steps: Sequence[Step]
+    comparison: lists.Comparison
+    syncs: Sequence[lists.Change]
+    prunable: Sequence[str]
+
+    @property
+    def changes(self) -> list[Step]:
+        return [step for step in self.steps if step.action is not Action.NONE]
+
+    def describe(self, step: Step) -> list[str]:
+        """Return the clauses that say what a step does."""
+        match step.action:
+            case Action.ADD:
+                return [self._describe_addition(step)]
+            case Action.CHANGE:
+                return list(self._iter_changes(step)) or ["is set up again"]
+            case Action.REMOVE:
+                return [_describe_removal(step)]
+            case Action.NONE:
+                return []
+
+    def format_lines(self) -> list[str]:
+        rows = [(_SIGNS[step.action], step.label, self.describe(step)) for step in self.changes]
+        rows += [("~", change.label, _describe_sync(change)) for change in self.syncs]
+        width = max((len(label) for _, label, _ in rows), default=0)
+        return [f"{sign} {label:<{width}}  {'; '.join(clauses)}" for sign, label, clauses in rows]
+
+    def format_question(self) -> str:
+        """Return the question about all but the openings, or "" if there is nothing else."""
+        steps = [step for step in self.changes if not step.is_opening]
+        if not (count := len(steps) + len(self.syncs)):
+            return ""
+        what = "this change" if count == 1 else f"these {count} changes"
+        if removed := [step.label for step in steps if step.action is Action.REMOVE]:
+            what += f" (removing {abbreviate_list(removed)})"
+        reloads = dict.fromkeys(step.reload for step in steps if step.reload)
+        return f"Apply {join_words([what, *reloads])}?"
+
+    def _describe_addition(self, step: Step) -> str:
+        names = ", ".join(step.urls or step.names) or "its granted names"
+        if step.kind is Kind.SERVICE:
+            return f"a certificate for {names}" + (f", in {step.place}" if step.place else "")
+        subject = f"a guard for {names}" if step.kind is Kind.GUARD else names
+        text = f"{subject} from {step.backend}"
+        entry = next(entry for entry in self.entries if entry.label == step.label)
+        if entry.options.get("is_backend_unverified"):
+            text += " (not verified)"
+        text += f", for {self._describe_audience(step)}"
+        return text + (f", from {_ANYWHERE}" if "any" in step.networks_gained else "")
+
+    def _describe_audience(self, step: Step) -> str:
+        if not step.has_list:
+            return "everyone"
+        if (found := self.comparison.differences.get(step.label)) is None:
+            return "those on its list"
+        return join_words(found.addable if found.is_new else found.admitted) or "nobody yet"
+
+    def _iter_changes(self, step: Step) -> Iterator[str]:
+        if step.is_opening:
+            yield "OPENS TO EVERYONE on its networks, and ends its list"
+        elif step.has_list and (step.starts_list or _has_changed(step, "allow")):
+            yield f"admits only {self._describe_audience(step)}"
+        if step.gained:
+            yield f"gains the {_name_all('name', step.gained)}"
+        if step.lost:
+            yield f"gives up the {_name_all('name', step.lost)}, and replaces its certificate"
+        if step.networks_gained:
+            yield f"also admits {_format_networks(step.networks_gained)}"
+        if step.networks_lost and "any" not in step.networks_gained:
+            yield f"no longer admits {_format_networks(step.networks_lost)}"
+        if _has_changed(step, "network") and not (step.networks_gained or step.networks_lost):
+            yield "admits the same networks, by another rule"
+        others = (option for option in step.options if option.key not in _EXPLAINED_OPTIONS)
+        yield from map(_describe_option, others)
+        yield from step.repairs
+
+
+def empty_unstarted(comparison: lists.Comparison, starting: Collection[str]) -> lists.Comparison:
+    """Count a missing list as an empty one, unless a step is still to start it."""
+    differences = {
+        label: replace(found, is_new=found.is_new and label in starting)
+        for label, found in comparison.differences.items()
+    }
+    return replace(comparison, differences=differences)
+
+
+def format_arguments(file: Path, *options: str) -> str:
+    """Return the arguments of `certmesh` that repeat this run, with further options."""
+    given = click.get_current_context().params
+    flags = [f"--{name.replace('_', '-')}" for name in ("prune", "sync_lists") if given[name]]
+    return shlex.join(("cert", "apply", str(file), *flags, *options))
+
+
+def count_actions(steps: Sequence[Step], words: Sequence[str]) -> list[str]:
+    """Return phrases such as "2 added". `words` are those for adding, changing and removing."""
+    counts = (sum(step.action is action for step in steps) for action in _SIGNS)
+    return [f"{count} {word}" for count, word in zip(counts, words, strict=True) if count]
+
+
+def count_syncs(syncs: Sequence[lists.Change], word: str) -> list[str]:
+    return [f"{format_count(len(syncs), 'list')} {word}"] if syncs else []
+
+
+def join_words(words: Iterable[str]) -> str:
+    *others, last = list(words) or [""]
+    return f"{', '.join(others)} and {last}" if others else last
+
+
+def _has_changed(step: Step, key: str) -> bool:
+    return any(option.key == key for option in step.options)
+
+
+def _name_all(noun: str, values: Sequence[str]) -> str:
+    return f"{noun}{'s' if len(values) > 1 else ''} {join_words(values)}"
+
+
+def _format_networks(networks: Sequence[str]) -> str:
+    return _ANYWHERE if "any" in networks else join_words(networks)
+
+
+def _describe_option(option: OptionChange) -> str:
+    return f"{option.key}: {option.before or 'none'} -> {option.after or 'none'}"
+
+
+def _describe_removal(step: Step) -> str:
+    names = ", ".join(step.urls or step.names)
+    subject = {Kind.SITE: "the site", Kind.GUARD: "the guard of", Kind.SERVICE: "the service"}
+    text = f"removes {subject[step.kind]} {names or step.label}, with its key"
+    return text + (" and its list" if step.has_list else "")
+
+
+def _describe_sync(change: lists.Change) -> list[str]:
+    clauses = [f"takes {join_words(change.removed)} off its list"] if change.removed else []
+    if change.added:
+        clauses.append(f"puts {join_words(change.added)} on its list")
+    return clauses
