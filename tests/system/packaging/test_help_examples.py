@@ -111,7 +111,7 @@ SCRIPTS = {
         f"systemctl stop nginx; {PROXY}; example 3; docker rm -f proxy; systemctl start nginx",
     ),
     **dict.fromkeys(("cert add", "cert edit", "cert show", "cert check", "hook"), "example"),
-    **dict.fromkeys(("device probe", "cert remove"), "example"),
+    **dict.fromkeys(("device probe", "cert remove", "cert export"), "example"),
     "cert apply": f"{SITES} >sites.toml; example",
     "cert apply sites.toml --prune": f"{SITES} | sed s/notes/tasks/ >sites.toml; example",
     "backup restore": f"{BACKUP}; on_birch; example",

@@ -9,6 +9,7 @@ _SUBCOMMANDS = {
     "edit": "services.edit:edit",
     "guard": "services.guard.command:guard",
     "apply": "services.declared.command:apply",
+    "export": "services.declared.export:export",
     "list": "inventory:list_",
     "remove": "services.remove:remove",
     "rewrite": "services.sites.rewrite:rewrite",
