@@ -234,6 +234,7 @@ ANSWERS: dict[str, Shape] = {
     "approval-list": (approval.ApprovalListView, {}),
     "approval-show": (approval.ApprovalView, {}),
     "approval-approve": (approval.ApprovalView, CHANGED),
+    "approval-approve-from": (approval.ApprovalListView, CHANGED),
     "approval-deny": (approval.ApprovalView, CHANGED),
     "ca-show": (ca.CAInfoView, {"host": str, "role": str, "primary": str}),
     "ca-unlock": (ca.CAInfoView, CHANGED),
