@@ -394,9 +394,9 @@ def test_list_ends_with_its_service(members, change, loss):
     members.settle()
     assert list_sites(members["atlas"]) == {}
     assert list_admitted(members["cedar"], "photos", phones) == []
-    assert start_list(members, "cedar", "photos", "ben").is_new
+    assert start_list(members, "cedar", "photos", "anna", "ben").is_new
     members.settle()
-    assert list_admitted(members["cedar"], "photos", phones) == ["ben"]
+    assert list_admitted(members["cedar"], "photos", phones) == ["anna"]
 
 
 @pytest.mark.parametrize("loss", ["none", "rollback", "restore"])

@@ -141,7 +141,7 @@ def _describe_difference(site: changes.SiteResult) -> str:
     parts = [f"also has {abbreviate_list(site.surplus)}"] if site.surplus else []
     if site.missing:
         parts.append(f"lacks {abbreviate_list(site.missing)}")
-    return f"--allow does not change an existing list, which {' and '.join(parts)}"
+    return f"the list differs from --allow: it {' and '.join(parts)}"
 
 
 def print_site_problems(

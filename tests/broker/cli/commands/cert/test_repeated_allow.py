@@ -96,6 +96,14 @@ def test_nobody_is_advised_back_onto_the_list(repeat, real_mesh, how):
     assert "person allow" not in done.err
 
 
+def test_person_whom_a_new_list_left_out_is_named_with_the_command(repeat, real_mesh, monkeypatch):
+    monkeypatch.setattr(planning.Plan, "starts_list", True)
+    end_person(real_mesh["atlas"], "ben")
+    done = repeat("anna,ben")
+    assert (done.status, done.difference) == (Exit.ATTENTION, ((), ("ben",)))
+    assert "person allow ben wiki@atlas" in " ".join(done.err.split())
+
+
 def test_list_that_cannot_be_read_is_not_called_equal(repeat, monkeypatch):
     monkeypatch.setattr(site_list, "fetch", lambda *_: None)
     done = repeat("anna")

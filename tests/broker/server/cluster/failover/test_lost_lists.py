@@ -101,6 +101,40 @@ def test_restore_raises_one_problem_and_nobody_returns_whose_removal_a_host_saw(
     assert not restore_lists(atlas, "photos", "wiki").changed
 
 
+@pytest.mark.parametrize("is_list_lost", [False, True])
+def test_new_list_after_a_restore_lacks_whom_the_backup_does_not_know_removed(
+    open_mesh, is_list_lost
+):
+    mesh = open_mesh("birch")
+    populate(mesh)
+    label = "notes" if is_list_lost else "photos"
+    file = take_backup(mesh["atlas"].broker)
+    if is_list_lost:
+        add_site(mesh, "atlas", label, *PEOPLE)
+    disallow(mesh["atlas"], "ben", label)
+    mesh.run(2_000)
+    atlas = mesh.rebuild(file, mesh.take_image())
+    add_site(mesh, "atlas", label, *PEOPLE)
+    assert list_sites(atlas)[f"{label}@atlas"] == (() if is_list_lost else ("anna", "cleo"))
+
+
+def test_removal_that_a_host_reports_late_also_ends_the_entry_on_a_new_list(open_mesh):
+    mesh = open_mesh("birch")
+    populate(mesh)
+    file = take_backup(mesh["atlas"].broker)
+    disallow(mesh["atlas"], "ben", "photos")
+    mesh.run(2_000)
+    mesh["birch"].down = True
+    atlas = mesh.restore(file, mesh.take_image())
+    mesh.wait_until_serving(atlas)
+    add_site(mesh, "atlas", "photos", *PEOPLE)
+    assert list_sites(atlas) == {"photos@atlas": PEOPLE}
+    mesh.has_mdns = True
+    mesh["birch"].down = False
+    mesh.run(120_000, until=lambda: list_sites(atlas) == {"photos@atlas": ("anna", "cleo")})
+    assert list_sites(atlas) == {"photos@atlas": ("anna", "cleo")}
+
+
 def test_silent_host_needs_force_and_its_removal_still_applies_later(open_mesh):
     mesh = open_mesh("birch", "cedar")
     populate(mesh)
