@@ -25,6 +25,8 @@ from broker.wire.journal import facts
 from broker.wire.journal.logical_timestamps import LogicalTimestamp
 from broker.wire.journal.records.grants import make_site_subject
 
+_NAMING_RECORDS = (facts.GuestCreated, facts.GuestNamesChanged, facts.SiteListCreated)
+
 
 @dataclass(kw_only=True)
 class Verdicts:
@@ -128,9 +130,8 @@ class History:
             names = set(list_owners.list_site_names(self._node, lists.Service(guest, host)))
             changes = ledger.list_name_and_account_change_records(service_id)
             for record in (*map(ledger.get_history_record, sequences), *changes):
-                match record.fact:
-                    case facts.GuestCreated() | facts.GuestNamesChanged() | facts.SiteListCreated():
-                        names.update(record.fact.names)
+                if isinstance(record.fact, _NAMING_RECORDS):
+                    names.update(record.fact.names)
             found.append(_List(service_id, guest.service, host.host, frozenset(names)))
         return found
 
