@@ -13,6 +13,7 @@ import shutil
 import stat
 import sys
 from collections.abc import Mapping
+from functools import partial
 from importlib import resources
 from pathlib import Path
 
@@ -25,6 +26,7 @@ from broker.common import path_checks
 from broker.common.deploy import helper
 from broker.common.deploy.messages import Destination
 from broker.common.errors import ConflictError, MalformedMessageError, MeshError, SettingsError
+from broker.common.runtime import memo
 from broker.common.runtime.files import write_atomic
 
 FILE_MODE = 0o644
@@ -119,7 +121,9 @@ class RootHelper(msgspec.Struct, frozen=True):
         name = self._socket_unit.name
         if not changed.keys() & units.keys():
             enable = self.node.build_systemctl_command("enable", "--now", name)
-            return [*steps, UndoableStep(f"run: {shlex.join(enable)}", lambda: _run(enable))]
+            # This makes systemd reload its units, so several services share one.
+            run_once = partial(memo.recall, tuple(enable), partial(_run, enable))
+            return [*steps, UndoableStep(f"run: {shlex.join(enable)}", run_once)]
         # The first step is undone last, when the previous units are back.
         first = UndoableStep(f"set up {name} for {user}", lambda: None, self._restart_or_disable)
         return [first, *steps, UndoableStep(f"start {name}", self._restart_or_disable)]
@@ -166,6 +170,7 @@ def find(home: Path) -> RootHelper | None:
     return root_helper if root_helper.is_installed else None
 
 
+@memo.remembered
 def check_user_cannot_change_program(user: str) -> None:
     """Check that the node's user cannot change the code that the helper runs as root.
 

@@ -9,6 +9,7 @@ from broker.common.deploy import containers, programs, units
 from broker.common.deploy.containers import Container
 from broker.common.deploy.messages import Destination
 from broker.common.errors import ConflictError, NotFoundError
+from broker.common.runtime import memo
 
 
 def find(engines: Sequence[str], name: str, recorded: Destination) -> tuple[str, Container]:
@@ -17,7 +18,7 @@ def find(engines: Sequence[str], name: str, recorded: Destination) -> tuple[str,
     The container that root has `recorded` counts as stopped while it does not exist. It then has
     no ID.
     """
-    found, reasons = _find_by_name(engines, name)
+    found, reasons = _find_by_name(tuple(engines), name)
     found = found or [pair for pair in list_all(engines) if pair[1].compose_service == name]
     # `docker` may be a wrapper for Podman.
     found = list({one.id: (engine, one) for engine, one in found}.values())
@@ -47,7 +48,7 @@ def find_recorded(engine: str, name: str) -> tuple[str, Container]:
     The node can write the service's options, so they only choose among the known engines.
     """
     engines = [one for one in containers.ENGINES if one == Path(engine).name]
-    found, reasons = _find_by_name(engines, name)
+    found, reasons = _find_by_name(tuple(engines), name)
     if not found:
         raise units.ReloadError("; ".join(reasons) or "its engine is not installed")
     return found[0]
@@ -89,8 +90,9 @@ def _is_compose_name(name: str, project: str = ".+", service: str = ".+") -> boo
     return bool(re.fullmatch(rf"{project}[-_]{service}[-_][0-9]+", name))
 
 
+@memo.remembered
 def _find_by_name(
-    engines: Sequence[str], name: str
+    engines: tuple[str, ...], name: str
 ) -> tuple[list[tuple[str, Container]], list[str]]:
     """Return the matches, and why the other engines have none."""
     found = []

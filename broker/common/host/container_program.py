@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from broker.common.clock import boottime_ms
+from broker.common.runtime import memo
 
 PROC = Path("/proc")
 COMMAND_LINE_LENGTH_MAX = 4096
@@ -56,6 +57,7 @@ def find(main_pid: int, ports: Collection[int]) -> Process | None:
     return next((one for one in family if not _LAUNCHER.fullmatch(one.name)), None)
 
 
+@memo.remembered
 def list_ports(pid: int) -> tuple[set[int], set[int]]:
     """Return the TCP ports at which a process listens, and all those in its network namespace."""
     sockets = _read_listening_sockets(pid)

@@ -162,7 +162,7 @@ class Nginx(Configuration):
         obstacles.require_none(found)
         return Trial(text)
 
-    @property
+    @cached_property
     def replaces_address(self) -> bool:
         return bool(_REAL_IP.search(self.layout.flattened))
 

@@ -23,6 +23,7 @@ from broker.common.host.systemd import is_systemd_running
 from broker.common.proxy import obstacles, port_owner, site_records
 from broker.common.proxy.obstacles import Obstacle
 from broker.common.proxy.templates import HTTP_PORT, HTTPS_PORT
+from broker.common.runtime import memo
 
 KINDS = ("nginx", "caddy")
 """The proxies for which certmesh writes whole sites."""
@@ -172,6 +173,7 @@ def _run(command: Sequence[str], **options: Any) -> str:
     raise ProxyError(reason[:REASON_LENGTH_MAX])
 
 
+@memo.remembered
 def find(kind: str, container: str = "", engine: str = "") -> Proxy | None:
     """Return a proxy, or None if it is not running."""
     if not container:
@@ -217,6 +219,7 @@ def build_stopped_error(kind: str, container: str) -> ConflictError:
     )
 
 
+@memo.remembered
 def choose_on_host(kinds: Sequence[str] = KINDS) -> str:
     """Return the proxy on port 443, or else the only one that is running, or installed."""
     if not is_systemd_running():

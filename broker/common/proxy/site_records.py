@@ -71,6 +71,7 @@ class SiteRecord(SiteOptions, frozen=True):
         check: Where the site asks for its list, or "" if it admits everyone on its networks.
         tested: Its entries in `check.sites`. A kept site has one once it was seen to be guarded.
         is_kept: The user keeps the site. `file` is only its fragment, and there is no `place`.
+        former_names: The last names that it has lost. Its certificate loses them only afterward.
     """
 
     label: str
@@ -89,6 +90,7 @@ class SiteRecord(SiteOptions, frozen=True):
     tested: tuple[str, ...] = ()
     backend_trust: BackendTrust | None = None
     is_kept: bool = False
+    former_names: tuple[str, ...] = ()
 
     @property
     def is_written(self) -> bool:

@@ -7,11 +7,14 @@ command finds the name free.
 
 import contextlib
 from collections.abc import Collection, Iterator, Sequence
+from itertools import chain
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
 from broker.cli.commands.cert.services.certs import ServiceFiles
+from broker.cli.commands.cert.services.steps import lockstep
+from broker.cli.commands.cert.services.steps.lockstep import Stage, Task
 from broker.cli.context import CLIContext
 from broker.cli.node import local_names, supervisord_conf
 from broker.common import path_checks
@@ -37,7 +40,7 @@ _HTTPS = TLSProbeTarget("tcp", "", 443)
 
 def decide(
     ctx: CLIContext, service: ServiceFiles, config: ServiceDescription, new: Sequence[str]
-) -> ServiceDescription:
+) -> Task[ServiceDescription]:
     """Return `config` with the names to announce, among the `new` ones and those that it has."""
     saved = service.read_config() or ServiceDescription(config.label)
     before = saved.announced
@@ -47,19 +50,32 @@ def decide(
     kept = [name for name in wanted if name in before]
     config = replace(config, announced=tuple(kept))
     undecided = [name for name in wanted if name not in before]
-    answers = (
-        None if path_checks.exists(ctx.paths.timer) else local_names.ask(ctx.settings, undecided)
-    )
+    answers = None
+    if not path_checks.exists(ctx.paths.timer):
+        answers = yield from _ask(Stage.LOOK_UP_NAMES, undecided)
     free = [] if answers is None else [name for name in undecided if name not in answers]
     if not local_names.is_on_this_host(config, free):
         return replace(config, announced=(), yielded=())
-    own = {name for one in list_configs(service.directory) for name in one.announced}
+    others = list_configs(service.directory) if answers else ()
+    own = {name for one in others for name in one.announced}
     shared = [n for n, answer in (answers or {}).items() if _may_share(ctx, config, n, answer, own)]
     added = (*free, *sorted(shared))
     if answers is not None:
         config = replace(config, yielded=tuple(_iter_yielded(config.label, answers, shared)))
     # A name that the certificate has lost is harmless, and no reason to call the service changed.
     return replace(config, announced=(*kept, *added) if added else before)
+
+
+def _ask(stage: Stage, names: Collection[str]) -> Task[dict[str, Answer] | None]:
+    return lockstep.together(stage, _ask_once, names)
+
+
+def _ask_once(ctx: CLIContext, asked: list[Collection[str]]) -> list[dict[str, Answer] | None]:
+    """Look up the names of all services together, because a name without an answer takes time."""
+    found = local_names.ask(ctx.settings, list(dict.fromkeys(chain.from_iterable(asked))))
+    if found is None:
+        return [None if names else {} for names in asked]
+    return [{name: found[name] for name in names if name in found} for names in asked]
 
 
 def _iter_yielded(
@@ -106,29 +122,29 @@ def _serves_mesh_certificate(
     targets = (*map(parse_tls_probe_target, config.probes), _HTTPS)
     for target in dict.fromkeys(replace(one, host=str(address)) for one in targets):
         with contextlib.suppress(OSError, *x509_fields.PARSE_ERRORS):
-            chain = fetch_certificate_chain(target, name, HANDSHAKE_TIMEOUT_S)
+            served = fetch_certificate_chain(target, name, HANDSHAKE_TIMEOUT_S)
             trusted = ssl.create_default_context(cafile=ctx.paths.trust / "ca.pem")
             roots = trusted.get_ca_certs(binary_form=True)
-            has_name = name in x509_fields.get_sans(x509.load_der_x509_certificate(chain[0]))
-            if has_name and chain_check.find_chain_problem(chain, roots, wall_clock_s()) is None:
+            has_name = name in x509_fields.get_sans(x509.load_der_x509_certificate(served[0]))
+            if has_name and chain_check.find_chain_problem(served, roots, wall_clock_s()) is None:
                 return True
     return False
 
 
 def decide_granted(
     ctx: CLIContext, service: ServiceFiles, config: ServiceDescription, known: Collection[str]
-) -> ServiceDescription:
+) -> Task[ServiceDescription]:
     """Decide again if the certificate has come with names that were granted beforehand."""
     leaf = service.read_leaf()
     if leaf is None or config.source or set(filter(is_announceable, leaf.names)) <= set(known):
         return config
-    decided = decide(ctx, service, config, ())
+    decided = yield from decide(ctx, service, config, ())
     if decided != config:
         service.save(decided, service.read_request())
     return decided
 
 
-def confirm(ctx: CLIContext, service: ServiceFiles) -> list[NameResolution]:
+def confirm(ctx: CLIContext, service: ServiceFiles) -> Task[list[NameResolution]]:
     """Wait until the LAN has an answer for each announced name, and describe all `.local` names."""
     config = service.read_config()
     leaf = service.read_leaf()
@@ -138,11 +154,11 @@ def confirm(ctx: CLIContext, service: ServiceFiles) -> list[NameResolution]:
     obstacle = local_names.find_obstacle(ctx.paths) if names else ""
     awaited = set() if local_names.is_ended(ctx.paths, config) else {*config.announced} & {*names}
     until_ms = boottime_ms() + ctx.get_timeout_ms_or_default(START_TIMEOUT_MS)
-    answers = local_names.ask(ctx.settings, names)
+    answers = yield from _ask(Stage.CONFIRM_NAMES, names)
     while answers is not None and not obstacle and boottime_ms() < until_ms:
         if not (missing := awaited - answers.keys()):
             break
-        if (found := local_names.ask(ctx.settings, missing)) is None:
+        if (found := (yield from _ask(Stage.CONFIRM_NAMES, missing))) is None:
             break
         answers |= found
     results = local_names.judge(ctx.paths, ctx.settings, config, names, answers)

@@ -73,6 +73,7 @@ class ServiceChange(NamedTuple):
         allowed: The names in `--allow`, or `none`.
         is_for_everyone: The operator has given `--allow everyone`.
         ends_list: The operator has given `--unset allow`.
+        repeat: The arguments of `certmesh` that finish this change, if not those of `cert add`.
     """
 
     names: tuple[str, ...] = ()
@@ -91,6 +92,7 @@ class ServiceChange(NamedTuple):
     allowed: tuple[str, ...] = ()
     is_for_everyone: bool = False
     ends_list: bool = False
+    repeat: str = ""
 
 
 def require_still_deployed(
@@ -184,7 +186,7 @@ def confirm_omissions(
         defaults = replace(defaults, hook_timeout_ms=RESTART_WAIT.ms)
         if previous.probes:
             defaults = replace(defaults, probe_wait_ms=RESTART_WAIT.ms)
-    old, new, default = (_format_options(each, ()) for each in (previous, config, defaults))
+    old, new, default = (format_options(each, ()) for each in (previous, config, defaults))
     given = list_given_options() | {"--name", "--require-crl-test"}  # these two persist
     if given & {"--reload", "--restart"}:  # each replaces the other, and a container
         given |= {"--reload", "--restart", "--container"}
@@ -235,8 +237,8 @@ def list_changes(
     """Return one line for each option whose value differs."""
     if not change.reset_crl_test:  # an omitted requirement persists
         after = replace(after, require_crl_test=after.require_crl_test or before.require_crl_test)
-    old = _format_options(before, names_before)
-    new = _format_options(after, names_after)
+    old = format_options(before, names_before)
+    new = format_options(after, names_after)
     return [
         f"{key}: {old[key] or 'none'} -> {new[key] or 'none'}"
         for key in old
@@ -244,7 +246,8 @@ def list_changes(
     ]
 
 
-def _format_options(config: ServiceDescription, names: Sequence[str]) -> dict[str, str]:
+def format_options(config: ServiceDescription, names: Sequence[str]) -> dict[str, str]:
+    """Return each option's value as text, by its flag."""
     # Compare the waits that apply, because their defaults depend on other options.
     waits = {"probe_wait_ms": config.probe_wait_ms, "hook_timeout_ms": config.hook_timeout_ms}
     entered = replace(config.entered, **waits)

@@ -1,5 +1,6 @@
 """Carry out a `cert add` or `cert edit`: obtain the names, set up this host, and deploy."""
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -10,6 +11,7 @@ from broker.cli.commands.cert.services import (
     certs,
     destination,
     dns,
+    node_requests,
     output,
     presets,
     protected_sites,
@@ -20,6 +22,8 @@ from broker.cli.commands.cert.services import changes as service_changes
 from broker.cli.commands.cert.services import container as service_container
 from broker.cli.commands.cert.services import names as service_names
 from broker.cli.commands.cert.services.changes import ServiceChange
+from broker.cli.commands.cert.services.steps import lockstep
+from broker.cli.commands.cert.services.steps.lockstep import Task
 from broker.cli.context import CLIContext
 from broker.cli.node.certificates import LeafSummary, read_last_deployment_result
 from broker.cli.node.privileges import run_as_root_if_started_as_root
@@ -36,8 +40,8 @@ from broker.common.deploy.service import (
 )
 from broker.common.deploy.sites import read_sites
 from broker.common.display.formatting import format_rfc3339
+from broker.common.display.name_resolution import NameResolution
 from broker.common.errors import ConflictError, MeshError
-from broker.common.runtime.exit_codes import Exit
 from broker.common.sentences import Command
 from broker.wire.certificates.deployments import DeploymentReport
 from broker.wire.monitoring.problems import ProblemCode
@@ -51,16 +55,34 @@ class _Before(NamedTuple):
     leaf: LeafSummary | None
 
 
+class Deployed(NamedTuple):
+    """A service whose certificate is in place."""
+
+    service: certs.ServiceFiles
+    config: ServiceDescription
+    change: ServiceChange
+    before: _Before
+    status: ServiceStatus
+    leaf: LeafSummary
+    local_names: Sequence[NameResolution]
+
+
 def apply(
     ctx: CLIContext, service: certs.ServiceFiles, config: ServiceDescription, change: ServiceChange
 ) -> int:
     """Make the change, print the result, and return the exit status."""
+    return print_outcome(ctx, lockstep.run(ctx, deploy(ctx, service, config, change)))
+
+
+def deploy(
+    ctx: CLIContext, service: certs.ServiceFiles, config: ServiceDescription, change: ServiceChange
+) -> Task[Deployed]:
     before = _Before(service.read_config(), service.read_leaf())
+    config = yield from announcing.decide(ctx, service, config, change.names)
     steps: list[UndoableStep] = []
-    if not change.keeps_setup:
-        config, steps = _plan(ctx, service, config, before.config, change)
-    config = announcing.decide(ctx, service, config, change.names)
-    own_sites = certs.list_protected_sites(ctx, service)
+    if not change.keeps_setup:  # no wait follows, so this sees what other services have set up
+        config, steps = plan_setup(ctx, service, config, before.config, change)
+    own_sites = certs.list_protected_sites(ctx, service) if change.removed else []
 
     is_granted = _try_grant(ctx, service, config, change)
     request = CommandRequest(
@@ -68,13 +90,16 @@ def apply(
         reset_crl_test=change.reset_crl_test,
         changed_at=wall_clock_s(),
         takes_source=change.takes_source,
+        defers_reload=change.is_interim and bool(config.paused_probes),
     )
     status = _read_settled_status(service, config, change, before)
     removed = change.removed
     if before.config and before.leaf and not set(request.names) <= set(before.leaf.names):
         # The names may be approved only after this command has exited.
         previous = replace(before.config, announced=config.announced, yielded=config.yielded)
-        status, removed = service_names.request_more(ctx, service, config, previous, change)
+        status, removed = yield from service_names.request_more(
+            ctx, service, config, previous, change
+        )
 
     _set_up_host(ctx, config, before.config, change, steps)
 
@@ -82,20 +107,22 @@ def apply(
         status.report.verdict in {"served", "installed"} or status.report.is_backend_down
     )
     if not is_deployed or config != before.config or request.reset_crl_test:
-        status = service.submit_and_wait(ctx, config, request)
-    if removed and service_names.drop(ctx, service, removed, status):
-        status = service.submit_and_wait(ctx, config, request)
+        status = yield from node_requests.submit(ctx, service, config, request)
+    if removed and service_names.is_ready_to_drop(removed, status):
+        status = yield from node_requests.submit(ctx, service, config, request, released=removed)
+    elif removed:
+        ctx.screen.print_note("no name was removed; repeat this command once the rest succeeds")
     if status is not None and (status.is_withdrawn or (status.is_refused and request.names)):
         raise service_names.withdraw(ctx, service, config, request, status)
-    status = _end_removed_sites(ctx, service, config, request, change.removed, own_sites) or status
+    ended = yield from _end_removed_sites(ctx, service, config, request, change.removed, own_sites)
+    status = ended or status
 
     known = (*change.names, *(before.leaf.names if before.leaf else ()))
-    config = announcing.decide_granted(ctx, service, config, known)
+    config = yield from announcing.decide_granted(ctx, service, config, known)
     leaf = _require_deployed(ctx, service, config, status, change.names)
     assert status is not None
-    if change.is_interim:
-        return Exit.OK
-    return _print_outcome(ctx, service, config, change, before, status, leaf)
+    local_names = [] if change.is_interim else (yield from announcing.confirm(ctx, service))
+    return Deployed(service, config, change, before, status, leaf, local_names)
 
 
 def _read_settled_status(
@@ -126,15 +153,9 @@ def _set_up_host(
         service_container.print_notes(ctx, config, change.container)
 
 
-def _print_outcome(
-    ctx: CLIContext,
-    service: certs.ServiceFiles,
-    config: ServiceDescription,
-    change: ServiceChange,
-    before: _Before,
-    status: ServiceStatus,
-    leaf: LeafSummary,
-) -> int:
+def print_outcome(ctx: CLIContext, deployed: Deployed, *, checks_dns: bool = True) -> int:
+    """Print the result, and return the exit status."""
+    service, config, change, before, status, leaf, local_names = deployed
     report = status.report
     is_new = leaf != before.leaf
     use = source_use.inspect(config, change.preset)
@@ -148,7 +169,6 @@ def _print_outcome(
         changes = service_changes.list_changes(
             before.config, config, before.leaf.names, leaf.names, change
         )
-    local_names = announcing.confirm(ctx, service)
     if ctx.json:
         announcing.print_results(ctx, config, local_names)
         payload: dict[str, object] = {"service": config.label}
@@ -171,10 +191,11 @@ def _print_outcome(
         for line in changes:
             ctx.screen.line(f"changed {line}")
         announcing.print_results(ctx, config, local_names)
-        if site:
+        if site and checks_dns:
             new = [one for one in local_names if site.is_first or one.name in change.names]
             dns.print_own_lookup(ctx, new if site.is_changed else [])
-        _print_dns_notes(ctx, service, change, before.config, config, before.leaf)
+        if checks_dns:
+            _print_dns_notes(ctx, service, change, before.config, config, before.leaf)
         output.print_names_without_site(ctx, change.preset, report, before.leaf, used)
     if site:
         return output.print_site_problems(ctx, service, report, site)
@@ -194,7 +215,7 @@ def _end_removed_sites(
     request: CommandRequest,
     removed: tuple[str, ...],
     own_sites: list[str],
-) -> ServiceStatus | None:
+) -> Task[ServiceStatus | None]:
     """Stop testing the sites of the names that are gone. Return the status, if it has changed."""
     if not removed or (leaf := service.read_leaf()) is None:
         return None
@@ -209,9 +230,9 @@ def _end_removed_sites(
     # While the old certificate was live, a site could have passed its test and undone the reset.
     required = tuple(site for site in config.require_crl_test if site not in ended)
     config = replace(config, require_crl_test=required)
-    request = service.submit(config, replace(request, reset_crl_test=ended))
     protected_sites.print_ended(ctx, ", ".join(ended))
-    return service.wait(ctx, config, request)
+    request = replace(request, reset_crl_test=ended)
+    return (yield from node_requests.submit(ctx, service, config, request))
 
 
 def _warn_about_dropped_probes(
@@ -244,13 +265,14 @@ def _print_dns_notes(
         dns.print_notes(ctx, service, skipped=before.names)
 
 
-def _plan(
+def plan_setup(
     ctx: CLIContext,
     service: certs.ServiceFiles,
     config: ServiceDescription,
     previous: ServiceDescription | None,
     change: ServiceChange,
 ) -> tuple[ServiceDescription, list[UndoableStep]]:
+    """Return the description as it will be stored, and root's steps. Nothing is changed."""
     source.require_separate_place(config)
     config, steps = destination.plan(ctx, config, previous)
     if config.place and not change.owns_place:

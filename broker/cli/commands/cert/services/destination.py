@@ -36,6 +36,7 @@ from broker.common.host.service_files import (
 )
 from broker.common.host.systemd import is_systemd_running
 from broker.common.proxy import site_records
+from broker.common.runtime import memo
 from broker.common.runtime.unsafe_dirs import read_file_in_untrusted_directory
 from broker.common.sentences import with_sudo
 from broker.wire.monitoring.problems import ProblemCode
@@ -171,6 +172,7 @@ def _may_write_truststore(config: ServiceDescription, earlier: Destination | Non
     return config.pkcs12 and (is_ours or not os.path.lexists(Path(config.place, files.TRUSTSTORE)))
 
 
+@memo.remembered
 def _check_unit_exists(unit: str) -> None:
     state = run_system_command(["systemctl", "show", "--property=LoadState", "--value", "--", unit])
     if state.strip() == "not-found":

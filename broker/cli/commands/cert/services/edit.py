@@ -18,6 +18,7 @@ from broker.cli.commands.cert.services import (
     changes,
     deployment,
     description,
+    kept_command,
     saved_options,
     source,
     source_use,
@@ -27,11 +28,10 @@ from broker.cli.context import CLIContext
 from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.probe_option import NO_PROBE
-from broker.cli.service import hook_problems
 from broker.cli.terminal.usage_error import UsageError
 from broker.common import path_checks
 from broker.common.deploy.containers import Container
-from broker.common.deploy.messages import Destination, Source
+from broker.common.deploy.messages import Source
 from broker.common.deploy.options import (
     NODE_OPTIONS,
     OPTIONS,
@@ -43,7 +43,7 @@ from broker.common.deploy.options import (
 )
 from broker.common.deploy.service import ServiceDescription
 from broker.common.deploy.sites import read_sites
-from broker.common.errors import ConflictError, ForbiddenError, NotFoundError
+from broker.common.errors import ConflictError, NotFoundError
 from broker.common.proxy import site_records
 from broker.common.sentences import Command, Sentence, Wording
 
@@ -109,7 +109,7 @@ def edit(
     if needs_setup:
         # Only root's record says what a site has. The operator's own site may be exposed too.
         no_site = ServiceDescription(label, is_exposed=previous.is_exposed)
-        saved = _read_trusted(ctx, service, previous).with_site_of(no_site)
+        saved = saved_options.read_trusted(ctx, service, previous).with_site_of(no_site)
         config, container = _change_setup(ctx, saved, _keep_site_options(site, given))
     else:
         config = _change_node_fields(previous, given)
@@ -264,31 +264,6 @@ def _suggest_repair(ctx: CLIContext, service: certs.ServiceFiles) -> Wording:
     return Sentence(t"add the options that this line lacks, such as --probe, and run it: {line}")
 
 
-def _read_trusted(
-    ctx: CLIContext, service: certs.ServiceFiles, config: ServiceDescription
-) -> ServiceDescription:
-    """Return the configuration with a destination that the caller may safely set up again."""
-    with run_as_root_if_started_as_root() as is_root:
-        if config.helper and not is_root:
-            raise ForbiddenError(
-                f"root deploys the files of {config.label}, so only root can change how",
-                hint="repeat the command with sudo",
-            )
-    if recorded := saved_options.read_from_root(ctx, config):
-        return recorded
-    settings = ctx.settings
-    is_confined = settings.users.uses_separate_accounts or not hook_problems.is_root_node(settings)
-    has_destination = config.destination != Destination(timeout_ms=config.hook_timeout_ms)
-    if is_root and is_confined and has_destination:
-        leaf = service.read_leaf()
-        line = saved_options.format_add_command(ctx, config, leaf.names if leaf else ())
-        raise ConflictError(
-            f"root has no record of how {config.label} is deployed, and does not trust the node's",
-            hint=t"check this line, and run it with your change: {line}",
-        )
-    return config
-
-
 def _merge(saved: ServiceDescription, given: dict[str, Any]) -> ServiceDescription:
     """Return the entered form, without saved options that the change makes meaningless."""
     entered = replace(saved.entered, require_crl_test=())
@@ -312,10 +287,7 @@ def _change_node_fields(saved: ServiceDescription, given: dict[str, Any]) -> Ser
 def _change_setup(
     ctx: CLIContext, saved: ServiceDescription, given: dict[str, Any]
 ) -> tuple[ServiceDescription, Container | None]:
-    if saved.container:
-        saved = replace(saved, command=(), run_as="")
-    if saved.run_as == "root" and not hook_problems.is_root_node(ctx.settings):
-        saved = replace(saved, run_as="")  # only root's record can say that
+    saved = kept_command.select(ctx, saved)
     entered = _merge(saved, given)
     keeps_command = entered.command and "command" not in given and not entered.container
     if keeps_command:
@@ -323,10 +295,7 @@ def _change_setup(
         entered = replace(entered, command=(), run_as="")
     config, container = description.fill_in_defaults(ctx, entered, None)
     if keeps_command:
-        config = replace(
-            config, command=saved.command, root_command=saved.root_command, run_as=saved.run_as
-        )
-        config = description.fill_in_root_defaults(config)
+        config = kept_command.restore(config, saved)
     config = description.finish(config, given)
     if container:
         config = service_container.keep_addresses(config, saved, container)
@@ -334,8 +303,7 @@ def _change_setup(
 
 
 def _require_command_still_fits(saved: ServiceDescription, entered: ServiceDescription) -> None:
-    is_moved = saved.place not in {"", entered.place}
-    if is_moved and any(saved.place in word for word in entered.command):
+    if kept_command.uses_former_place(saved, entered.place):
         raise click.UsageError(
             f"the COMMAND of {saved.label} uses {saved.place}; give a new one too, instead of: "
             f"-- {shlex.join(entered.command)}"

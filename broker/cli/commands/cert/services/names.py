@@ -6,8 +6,10 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from broker.cli.api import service_grants
+from broker.cli.commands.cert.services import node_requests
 from broker.cli.commands.cert.services.certs import ServiceFiles, build_incomplete_error
 from broker.cli.commands.cert.services.changes import ServiceChange
+from broker.cli.commands.cert.services.steps.lockstep import Task
 from broker.cli.context import CLIContext
 from broker.cli.node.certificates import filter_names_permitted_by_chain
 from broker.cli.node.privileges import run_as_root_if_started_as_root
@@ -62,7 +64,7 @@ def request_more(
     config: ServiceDescription,
     previous: ServiceDescription,
     change: ServiceChange,
-) -> tuple[ServiceStatus, tuple[str, ...]]:
+) -> Task[tuple[ServiceStatus, tuple[str, ...]]]:
     """Obtain the new names while the service keeps its `previous` options.
 
     The options have to wait, because the node cannot undo what root sets up for them if a denial
@@ -75,13 +77,13 @@ def request_more(
     removed = change.removed
     was_waiting = service.read_status().wants_names
     request = replace(earlier, names=change.names, renew=False, names_only=True)
-    status = service.submit_and_wait(ctx, previous, request)
+    status = yield from node_requests.submit(ctx, service, previous, request)
     summary = f"{config.label} was not changed"
     is_cause = status and _is_cause(removed, status.refusal_names, status.refusal)
     if is_cause and service.release(ctx, removed):
         summary = f"{config.label} only gave up {', '.join(removed)}"
         removed = ()
-        status = service.submit_and_wait(ctx, previous, request)
+        status = yield from node_requests.submit(ctx, service, previous, request)
     if status and status.refusal:
         service.submit(previous, replace(request, names=earlier.names if was_waiting else ()))
         hint = "choose other names or have these granted; then repeat this command"
@@ -98,19 +100,7 @@ def request_more(
     return status, removed
 
 
-def drop(
-    ctx: CLIContext, service: ServiceFiles, names: tuple[str, ...], status: ServiceStatus | None
-) -> bool:
-    """Give up names, and return whether the service needs a new certificate."""
-    if not _is_ready_to_drop(names, status):
-        ctx.screen.print_note("no name was removed; repeat this command once the rest succeeds")
-        return False
-    if not (changed := service.release(ctx, names)):
-        ctx.screen.print_note(f"{service.label} does not have {', '.join(names)}")
-    return changed
-
-
-def _is_ready_to_drop(names: tuple[str, ...], status: ServiceStatus | None) -> bool:
+def is_ready_to_drop(names: tuple[str, ...], status: ServiceStatus | None) -> bool:
     """Return whether the certificate, which dropping a name revokes, can then be replaced."""
     if status is None or status.awaits_approval:
         return False

@@ -25,6 +25,7 @@ from broker.common.duration import Duration
 from broker.common.errors import NotFoundError
 from broker.common.host import distro, listeners, server_config
 from broker.common.proxy import nginx_files
+from broker.common.runtime import memo
 from broker.common.sentences import Command, Sentence, Wording
 from broker.common.settings.probe_target import parse_tls_probe_target
 from broker.wire.hostname import is_dns_name
@@ -349,6 +350,7 @@ def _format_guard(path: Path) -> str:
     return f"sha256sum {path} | grep -qv ^{digest[:16]} ||"
 
 
+@memo.remembered
 def _inspect_unit(name: str) -> units.Unit:
     """Return a unit's properties, which are empty without systemd. Raise if it is not installed."""
     unit = units.Unit()

@@ -1,12 +1,15 @@
 """`certmesh cert remove`: undo `cert add`, and optionally revoke the service."""
 
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
 
 from broker.cli.api import service_grants, site_list
 from broker.cli.commands.cert.services import destination, protected_sites
 from broker.cli.commands.cert.services.certs import ServiceFiles, list_protected_sites
+from broker.cli.commands.cert.services.declared import ownership
+from broker.cli.commands.cert.services.steps import lockstep
+from broker.cli.commands.cert.services.steps.lockstep import Task
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.revocation import enforcement
@@ -75,23 +78,29 @@ def remove(
         raise error
     is_reported = _can_wait(ctx, service, revoke=revoke)
     existed = path_checks.exists(service.config_file)
-    site = site_records.read_own(ctx.home, label)
-    also = ""
-    if site:
-        also = _describe_site_removal(site, keep_files=keep_files or config is None)
-    elif config and not keep_files and destination.has_own_files(config.destination):
-        keep_files = _warn_if_used(ctx, config, _find_use(service, config))
-        if not keep_files:
-            also = f", and its files in {config.place}, without which it may not start"
-    also += _describe_list_removal(ctx, service)
+    also, keep_files = describe(ctx, service, config, keep_files=keep_files)
     if dry_run:
         return _preview(ctx, service, also, revoke=revoke)
-    if existed or revoke or site:
+    if existed or revoke or site_records.read_own(ctx.home, label):
         action = "Revoke the certificates and delete" if revoke else "Delete"
         ctx.confirm(f"{action} {_name_key(service)} on this host{also}?")
     return _carry_out(
         ctx, service, config, wait if is_reported else None, revoke=revoke, keep_files=keep_files
     )
+
+
+def describe(
+    ctx: CLIContext, service: ServiceFiles, config: ServiceDescription | None, *, keep_files: bool
+) -> tuple[str, bool]:
+    """Return what goes besides the key, as ", and ...", and whether the copies have to stay."""
+    also = ""
+    if site := site_records.read_own(ctx.home, service.label):
+        also = _describe_site_removal(site, keep_files=keep_files or config is None)
+    elif config and not keep_files and destination.has_own_files(config.destination):
+        keep_files = _warn_if_used(ctx, config, _find_use(service, config))
+        if not keep_files:
+            also = f", and its files in {config.place}, without which it may not start"
+    return also + _describe_list_removal(ctx, service), keep_files
 
 
 def _describe_site_removal(site: site_records.SiteRecord, *, keep_files: bool) -> str:
@@ -115,16 +124,44 @@ def _describe_list_removal(ctx: CLIContext, service: ServiceFiles) -> str:
     return f", and take {', '.join(names)} off its list" if names else ""
 
 
-def _remove_site(
-    ctx: CLIContext, service: ServiceFiles, config: ServiceDescription | None, *, keep_files: bool
-) -> bool:
-    """Remove the service's site, and return whether its copies have to stay."""
-    from broker.cli.commands.cert.services.sites import removal  # noqa: PLC0415 (as above)
+class Deleted(NamedTuple):
+    """The directory whose copies are gone, if any, and those who were taken off the list."""
 
-    use = removal.remove(ctx, service.label, f"cert remove {service.label}")
-    if config is None or keep_files:
-        return keep_files
-    return _warn_if_used(ctx, config, use or _find_use(service, config))
+    emptied: str
+    taken_off: tuple[str, ...]
+
+
+def delete(
+    ctx: CLIContext,
+    service: ServiceFiles,
+    config: ServiceDescription | None,
+    command: str,
+    *,
+    keep_files: bool,
+    is_revoked: bool = False,
+) -> Task[Deleted]:
+    """Remove a service's site, then its files, then its list. `command` repeats this."""
+    from broker.cli.commands.cert.services.guard import removal as guard_removal  # noqa: PLC0415 (as above)
+    from broker.cli.commands.cert.services.sites import removal  # noqa: PLC0415
+
+    label = service.label
+    existed = path_checks.exists(service.config_file)
+    sites = list_protected_sites(ctx, service)
+    is_site = site_records.has_list(label) or bool(sites)
+    site = site_records.read_own(ctx.home, label)
+    if site and site.is_kept:
+        yield from guard_removal.remove(ctx, label, command)
+    elif site:
+        use = yield from removal.remove(ctx, label, command)
+        if config and not keep_files:
+            keep_files = _warn_if_used(ctx, config, use or _find_use(service, config))
+    emptied = service.delete(ctx, keep_files=keep_files or not existed)
+    protected_sites.end(ctx, sites)
+    if is_revoked:  # a list ends with its service
+        return Deleted(emptied, ())
+    return Deleted(
+        emptied, protected_sites.empty_list(ctx, label, service.host, is_expected=is_site)
+    )
 
 
 def _warn_if_used(ctx: CLIContext, config: ServiceDescription, use: str) -> bool:
@@ -212,28 +249,19 @@ def _carry_out(
     revoked = revoke and service.release(ctx)
     is_lost = ctx.screen.has_problem(ProblemCode.SERVICE_PROBLEM)  # the warning of `release`
     was_issued = service.read_leaf() is not None
-    sites = list_protected_sites(ctx, service)
-    is_site = _may_have_list(ctx, service)
-    site = site_records.read_own(ctx.home, label)
-    had_site = site is not None
-    if site and site.is_kept:
-        from broker.cli.commands.cert.services.guard import removal  # noqa: PLC0415 (`cert list` is faster without)
-
-        removal.remove(ctx, label)
-    elif site:
-        keep_files = _remove_site(ctx, service, config, keep_files=keep_files)
-    emptied = service.delete(ctx, keep_files=keep_files or not existed)
-    protected_sites.end(ctx, sites)
-    taken_off: tuple[str, ...] = ()
-    if not revoke:  # a list ends with its service
-        taken_off = protected_sites.empty_list(ctx, label, service.host, is_expected=is_site)
+    had_site = site_records.read_own(ctx.home, label) is not None
+    deleting = delete(
+        ctx, service, config, f"cert remove {label}", keep_files=keep_files, is_revoked=revoke
+    )
+    emptied, taken_off = lockstep.run(ctx, deleting)
+    ownership.forget_if_gone(ctx.home, service)
     had_any = existed or had_site or bool(taken_off)
     if not ctx.json:
         _print_revocation(ctx, service, existed=had_any, revoke=revoke, revoked=revoked)
         if revoked and (names := site_list.list_names(listed)):
             ctx.screen.line(f"its list has ended, and had {', '.join(names)}")
         if existed:
-            _print_removal(ctx, label, config, emptied, stays_valid=was_issued and not revoke)
+            print_removal(ctx, label, config, emptied, stays_valid=was_issued and not revoke)
     payload: dict[str, Any] = {
         "service": label,
         "state": "removed",
@@ -262,7 +290,7 @@ def _print_revocation(
         ctx.screen.print_note(f"the CA has no grant of {label} to this host, so it revoked nothing")
 
 
-def _print_removal(
+def print_removal(
     ctx: CLIContext,
     label: str,
     config: ServiceDescription | None,

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from broker.cli.api import site_list
 from broker.cli.commands.cert.services import certs
 from broker.cli.commands.cert.services.guard import tls_end
-from broker.cli.commands.cert.services.sites import defaults, guard, publishing, transaction
+from broker.cli.commands.cert.services.sites import defaults, guard, shared, transaction
 from broker.common.deploy import add_command
 from broker.common.deploy.service import ServiceDescription, read_config
 from broker.common.errors import ConflictError
@@ -127,7 +127,7 @@ def proxy(real_mesh, monkeypatch, tmp_path):
             (process, "find", lambda kind, *_: running if kind == "nginx" else None),
             (resolver, "resolve_all", lambda names: dict.fromkeys(names, frozenset())),
             (defaults, "require_root", lambda _: None),
-            (publishing, "update_units", lambda _: None),
+            (shared, "update_units", lambda _: None),
             (guard, "_start_check", lambda *_: None),
             (usability, "judge_all", lambda _, sites: {one.label: Verdict() for one in sites}),
             (certs.ServiceFiles, "wait", lambda *_: None),

@@ -57,7 +57,9 @@ def host(real_mesh, home, tmp_path, monkeypatch):  # noqa: ARG001 (the commands 
     monkeypatch.setattr(defaults, "run_as_root_if_started_as_root", lambda: nullcontext(True))
     monkeypatch.setattr(defaults, "fill_in", lambda _ctx, entered, preset: (entered, preset))
     monkeypatch.setattr(certs.ServiceFiles, "read_config", lambda self: saved.get(self.label))
-    monkeypatch.setattr("broker.cli.commands.cert.services.edit._read_trusted", lambda *a: a[2])
+    monkeypatch.setattr(
+        "broker.cli.commands.cert.services.saved_options.read_trusted", lambda *a: a[2]
+    )
     monkeypatch.setattr(publishing, "apply", apply)
     monkeypatch.setattr(deployment, "apply", apply)
     return SimpleNamespace(

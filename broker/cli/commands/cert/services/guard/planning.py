@@ -102,7 +102,7 @@ def build(ctx: CLIContext, current: Configuration, config: ServiceDescription) -
     trial = _plan_fragment(kept.KeptGuard(current, new), old, new)
     plan = Plan(current, old, replace(new, text=old.text), trial, is_adopted)
     if plan.is_needed:
-        current.require_safe_reload()
+        planning.require_safe_reload(current)
     return plan
 
 

@@ -135,10 +135,15 @@ def print_findings(
     )
     if not _print_json(ctx, payload):
         _print_state(ctx, proxy, record.names[0], found)
+    return print_problems(ctx, service, found)
+
+
+def print_problems(ctx: CLIContext, service: ServiceFiles, found: Findings) -> int:
+    """Warn of what keeps the site from being guarded and usable, and return the exit status."""
     sys.stdout.flush()
     for gap in found.gaps:
-        ctx.screen.warn(ProblemCode.CHECK_AVOIDABLE, f"{gap.detail}; {gap.advice}", record.label)
-    status = output.print_site_problems(ctx, service, service.read_status().report, site)
+        ctx.screen.warn(ProblemCode.CHECK_AVOIDABLE, f"{gap.detail}; {gap.advice}", service.label)
+    status = output.print_site_problems(ctx, service, service.read_status().report, found.site)
     return status if found.state == "guarded" and not found.has_other_end else Exit.ATTENTION
 
 
@@ -147,10 +152,7 @@ def _print_state(ctx: CLIContext, proxy: Proxy, name: str, found: Findings) -> N
     if found.lines:
         ctx.screen.line(f"{name} is still open, because it does not refer to {site.file}")
         _print_lines(ctx, found.lines)
-        step = f"run {proxy.reload_hint}"
-        if proxy.kind == "traefik":  # it watches its files
-            step = "save the file, or for labels, recreate that container (docker compose up -d)"
-        ctx.screen.line(f"then {step}, and repeat this command")
+        ctx.screen.line(f"then {describe_activation(proxy)}, and repeat this command")
     elif found.gaps:
         ctx.screen.line(f"the guard of {name} is incomplete; correct this, and repeat this command")
     else:
@@ -162,6 +164,13 @@ def _print_state(ctx: CLIContext, proxy: Proxy, name: str, found: Findings) -> N
     if site.verdict.problem:
         ctx.screen.line(f"it is not usable yet: {site.verdict.problem}")
         ctx.screen.line(t"  do: {read_commands(site.verdict.step)}")
+
+
+def describe_activation(proxy: Proxy) -> str:
+    """Say how the user puts their new lines into effect."""
+    if proxy.kind == "traefik":  # it watches its files
+        return "save the file, or for labels, recreate that container (docker compose up -d)"
+    return f"run {proxy.reload_hint}"
 
 
 def _print_lines(ctx: CLIContext, missing: Sequence[Lines]) -> None:

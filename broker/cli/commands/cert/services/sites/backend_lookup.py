@@ -7,6 +7,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from broker.cli.commands.cert.services import changes
 from broker.cli.commands.cert.services.sites import backend_peer, backend_socket, planning
 from broker.cli.commands.cert.services.sites.backend_trust import UnpinnedError
 from broker.cli.context import CLIContext
@@ -64,9 +65,10 @@ def _settle_trust(
     ctx: CLIContext, proxy: Proxy, config: ServiceDescription, names: tuple[str, ...]
 ) -> ServiceDescription:
     """Ask and advise before the sites are locked. The plan refuses what still does not verify."""
+    is_ca_given = "--backend-ca" in changes.list_given_options()
     try:
         with run_as_root_if_started_as_root():
-            choice = planning.choose_trust(ctx, proxy, config, names)
+            choice = planning.choose_trust(ctx, proxy, config, names, is_ca_given=is_ca_given)
     except UnpinnedError as error:
         return _offer_pin(ctx, config, error) or config
     except ConflictError:

@@ -75,7 +75,8 @@ def preview(ctx: CLIContext, plan: Plan, allowed: tuple[str, ...]) -> str:
         return ""
     if not plan.new.is_kept:  # its fragment's plan has covered that
         plan.current.require_harmless_guard(plan.new.names, HTTPS_PORT)
-    visitors = site_list.start(ctx.create_api_client(), plan.new.label, allowed, dry_run=True)
+    api = ctx.create_api_client()
+    visitors = site_list.start(api, plan.new.label, allowed, dry_run=True, dns_names=plan.new.names)
     remark = f" The list has {site_list.describe(visitors)}."
     if not ctx.settings.listen.check:
         remark += f" This turns on the host's revocation check, at {plan.new.check}."
@@ -91,15 +92,18 @@ def prepare(
     """
     api = ctx.create_api_client()
     label = plan.new.label
+    names = plan.new.names
     if plan.starts_list:
-        site_list.start(api, label, allowed, dry_run=False, adds_service=is_foreign)
-    elif plan.new.check and is_foreign and _has_lost_grant(ctx, label):
-        site_list.start(api, label, (), dry_run=False, adds_service=True)
+        site_list.start(
+            api, label, allowed, dry_run=False, adds_service=is_foreign, dns_names=names
+        )
+    elif plan.new.check and is_foreign and has_lost_grant(ctx, label):
+        site_list.start(api, label, (), dry_run=False, adds_service=True, dns_names=names)
     if plan.new.check and not ctx.settings.listen.check:
         _start_check(ctx, plan.new.check)
 
 
-def _has_lost_grant(ctx: CLIContext, label: str) -> bool:
+def has_lost_grant(ctx: CLIContext, label: str) -> bool:
     """That happens in a restore or a new mesh. A site that needs no change needs no primary."""
     with suppress(MeshError):
         return not service_grants.exists(ctx.create_api_client(), label)

@@ -14,6 +14,7 @@ from broker.common.deploy.backend import ADDRESS_PATTERN
 from broker.common.deploy.options import NOBODY
 from broker.common.errors import MeshError, NotPrimaryError
 from broker.common.host import addresses
+from broker.common.runtime import memo
 from broker.common.settings.advertised_addresses import join_host_port, split_host_and_port
 from broker.common.settings.sections import DEFAULT_NETWORKS
 from broker.wire.authority.policy import GetPolicy
@@ -88,8 +89,12 @@ def list_admitted(ctx: CLIContext, host: str, chosen: tuple[str, ...]) -> tuple[
     """Return the networks that a site admits, or none if it admits everyone."""
     if chosen == ANY:
         return ()
-    networks = chosen or (*limit_to_nearby(_read_mesh_networks(ctx, host)), LINK_LOCAL)
+    networks = chosen or memo.recall(list_admitted, lambda: _list_default_networks(ctx, host))
     return tuple(dict.fromkeys((*LOOPBACK, *networks)))
+
+
+def _list_default_networks(ctx: CLIContext, host: str) -> tuple[str, ...]:
+    return (*limit_to_nearby(_read_mesh_networks(ctx, host)), LINK_LOCAL)
 
 
 def limit_to_nearby(permitted: Sequence[Network]) -> list[str]:
@@ -124,7 +129,8 @@ def _read_mesh_networks(ctx: CLIContext, host: str) -> list[Network]:
 
 
 def choose_name(ctx: CLIContext, label: str) -> str:
-    name = f"{label}.{_find_host_domain(ctx) or 'local'}"
+    domain = memo.recall(_find_host_domain, lambda: _find_host_domain(ctx))
+    name = f"{label}.{domain or 'local'}"
     if "." in label or not is_dns_name(name):
         raise click.UsageError(f"{label} has no default name; give one with --name")
     return name

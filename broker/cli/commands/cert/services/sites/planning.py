@@ -10,7 +10,6 @@ from typing import NamedTuple
 import click
 from msgspec.structs import replace
 
-from broker.cli.commands.cert.services import changes
 from broker.cli.commands.cert.services.sites import backend_trust, transaction
 from broker.cli.context import SETTINGS_FILE, CLIContext
 from broker.cli.terminal.usage_error import UsageError
@@ -25,12 +24,14 @@ from broker.common.proxy.configuration import Configuration
 from broker.common.proxy.process import Proxy, ProxyError
 from broker.common.proxy.site_records import SiteRecord, Trial
 from broker.common.proxy.templates import HTTP_PORT, HTTPS_PORT, Site
+from broker.common.runtime import memo
 from broker.common.runtime.unsafe_dirs import read_file_in_untrusted_directory
 from broker.common.sentences import Command, with_sudo
 from broker.common.settings.validation import is_loopback
 from broker.wire.hostname import is_ip_address
 from broker.wire.hosts.replacement import EVERYONE
 
+FORMER_NAMES_MAX = 64
 _PLAIN_PATH = re.compile(r"/[A-Za-z0-9/._@+-]+")
 
 
@@ -75,7 +76,7 @@ def inspect(config: ServiceDescription) -> Configuration:
 
 def load_configuration(proxy: Proxy) -> Configuration:
     try:
-        return kinds.load(proxy)
+        return memo.recall((load_configuration, proxy.title), lambda: kinds.load(proxy))
     except ProxyError as error:
         raise ConflictError(
             f"the configuration of {proxy.title} does not load, so nothing was changed: "
@@ -84,12 +85,24 @@ def load_configuration(proxy: Proxy) -> Configuration:
         ) from None
 
 
+@memo.remembered
+def require_safe_reload(current: Configuration) -> None:
+    """The files of a killed command differ from what the proxy runs, until they are undone."""
+    kind = current.proxy.kind
+    if not any(one.trial and one.proxy == kind for one in site_records.list_all()):
+        current.require_safe_reload()
+
+
 class Admission(NamedTuple):
-    """Whom a site is to admit. `networks` and `check` are as in `Site`."""
+    """Whom a site is to admit. `networks` and `check` are as in `Site`.
+
+    With `is_ca_given`, the file in `--backend-ca` replaces root's copy of it.
+    """
 
     networks: tuple[str, ...]
     check: str = ""
     ends_list: bool = False
+    is_ca_given: bool = False
 
 
 def build(
@@ -129,7 +142,8 @@ def build(
     )
     _require_no_loop(proxy, config.backend)
     if config.verifies_backend:
-        new = replace(new, backend_trust=choose_trust(ctx, proxy, config, names).trust)
+        choice = choose_trust(ctx, proxy, config, names, is_ca_given=admission.is_ca_given)
+        new = replace(new, backend_trust=choice.trust)
     site = describe_site(proxy, new, admission.networks)
     is_adopted = False
     if old is None or not old.is_written:
@@ -139,9 +153,10 @@ def build(
     plan = Plan(current, old, new, current.plan(site, file, own_names), is_adopted)
     if plan.is_needed:
         require_unedited(ctx, old)
-    if not old.trial:
-        current.require_safe_reload()
-    return plan._replace(new=replace(new, text=old.text))
+    require_safe_reload(current)
+    had = dict.fromkeys((*old.former_names, *old.names))
+    former = tuple(name for name in had if name not in names)[-FORMER_NAMES_MAX:]
+    return plan._replace(new=replace(new, text=old.text, former_names=former))
 
 
 def build_kept_error(ctx: CLIContext, label: str, name: str) -> ConflictError:
@@ -154,10 +169,14 @@ def build_kept_error(ctx: CLIContext, label: str, name: str) -> ConflictError:
 
 
 def choose_trust(
-    ctx: CLIContext, proxy: Proxy, config: ServiceDescription, names: tuple[str, ...]
+    ctx: CLIContext,
+    proxy: Proxy,
+    config: ServiceDescription,
+    names: tuple[str, ...],
+    *,
+    is_ca_given: bool,
 ) -> backend_trust.Choice:
     old = site_records.read_own(ctx.home, config.label)
-    is_ca_given = "--backend-ca" in changes.list_given_options()
     mesh = read_file_in_untrusted_directory(ctx.paths.trust.resolve(), "ca.pem")
     return backend_trust.Chooser(proxy, config, old, mesh, is_ca_given=is_ca_given).choose(names)
 

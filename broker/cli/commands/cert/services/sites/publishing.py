@@ -8,12 +8,13 @@ and its probe once the site has passed its checks.
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import NamedTuple
 
 import click
 from msgspec.structs import replace
 
 from broker.cli.api import service_grants
-from broker.cli.commands.cert.services import deployment, protected_sites
+from broker.cli.commands.cert.services import changes, deployment
 from broker.cli.commands.cert.services.certs import ServiceFiles
 from broker.cli.commands.cert.services.changes import ServiceChange, SiteResult
 from broker.cli.commands.cert.services.sites import (
@@ -24,20 +25,21 @@ from broker.cli.commands.cert.services.sites import (
     options,
     planning,
     review,
+    shared,
     stale_addresses,
     transaction,
 )
+from broker.cli.commands.cert.services.steps import lockstep
+from broker.cli.commands.cert.services.steps.lockstep import Task
 from broker.cli.context import CLIContext
 from broker.cli.node.privileges import run_as_root_if_started_as_root
-from broker.cli.service import site_units
 from broker.cli.terminal import interrupts
 from broker.common import sentences
 from broker.common.deploy.service import ServiceDescription, list_configs
-from broker.common.errors import ConflictError, MeshError, NotPrimaryError, StorageError
+from broker.common.errors import ConflictError, MeshError, NotPrimaryError
 from broker.common.proxy import site_records, templates
-from broker.common.proxy.process import ProxyError
-from broker.common.proxy.survey import Survey
-from broker.common.proxy.usability import check as usability
+from broker.common.proxy.process import Proxy, ProxyError
+from broker.common.runtime import memo
 from broker.common.sentences import Sentence
 from broker.wire import stored_wording
 from broker.wire.hostname import is_dns_name
@@ -45,27 +47,30 @@ from broker.wire.hosts.invite import TEXT_LENGTH_MAX
 from broker.wire.people.sites import is_owner_name
 
 
-@contextmanager
-def locked(ctx: CLIContext) -> Iterator[None]:
-    """Run the block as root, alone, and after undoing what a killed command has left."""
-    try:
-        with run_as_root_if_started_as_root(), site_records.lock():
-            for record in transaction.undo_interrupted():
-                ctx.screen.print_note(f"undid an interrupted change to {record.file}")
-            yield
-    except OSError as error:
-        raise StorageError(
-            f"cannot change the proxy's files: {error}",
-            hint="correct that, and repeat this command",
-        ) from None
+class MissingSetup(NamedTuple):
+    """The lines that a proxy's container needs before it can have a site."""
+
+    proxy: Proxy
+    lines: str
 
 
-def update_units(ctx: CLIContext) -> None:
-    """Install or remove the sites' root units, under the lock. The sites also work without."""
-    try:
-        site_units.update(ctx.home)
-    except (MeshError, OSError) as error:
-        ctx.screen.print_note(f"cannot update the root units for this host's sites: {error}")
+class Prepared(NamedTuple):
+    """A site that has been planned, with all that `carry_out` needs.
+
+    Attributes:
+        names: The site's names, or none if only the certificate will tell them.
+        exposed: The services whose applications may have other ways in.
+        remark: A sentence for the question, if the names come from the CA.
+    """
+
+    service: ServiceFiles
+    config: ServiceDescription
+    change: ServiceChange
+    names: tuple[str, ...]
+    admission: planning.Admission
+    exposed: set[str]
+    plan: planning.Plan
+    remark: str
 
 
 def apply(
@@ -79,57 +84,89 @@ def apply(
     """Make the change, print the result, and return the exit status."""
     if not dry_run:
         _correct_addresses(ctx, config)
+    with memo.remembering():
+        site = prepare(
+            ctx, service, config, change, list_exposed(service, config), may_undo=not dry_run
+        )
+        if isinstance(site, MissingSetup):
+            return messages.print_setup(ctx, site.proxy, config.label, site.lines, dry_run=dry_run)
+        plan = site.plan
+        with run_as_root_if_started_as_root():
+            remark = messages.describe_exposure(plan, shared.survey(plan.current))
+    remark += (
+        site.remark + guard.preview(ctx, plan, change.allowed) + describe_inherited_lines(plan)
+    )
+    if dry_run:
+        return messages.print_dry_run(ctx, plan, remark)
+    if plan.is_needed:
+        messages.confirm(ctx, plan, remark)
+    with interrupts.raise_once():
+        deployed = lockstep.run(ctx, carry_out(ctx, site))
+    assert deployed.change.site is not None
+    result = listing.add_list(ctx, plan, deployed.change.site, service.host, change.allowed)
+    deployed = deployed._replace(change=deployed.change._replace(site=result))
+    return deployment.print_outcome(ctx, deployed)
+
+
+def prepare(
+    ctx: CLIContext,
+    service: ServiceFiles,
+    config: ServiceDescription,
+    change: ServiceChange,
+    exposed: set[str],
+    *,
+    may_undo: bool,
+) -> Prepared | MissingSetup:
+    """Plan a site. This changes nothing, except that it `may_undo` what a killed command left."""
     names, remark = _choose_names(ctx, service, config, change)
     networks = options.list_admitted(ctx, service.host, config.networks)
+    is_ca_given = "--backend-ca" in changes.list_given_options()
     _ = ctx.settings  # the node's user reads them, not root
-    exposed = list_exposed(service, config)
-    with run_as_root_if_started_as_root() if dry_run else locked(ctx):
+    with shared.locked(ctx) if may_undo else run_as_root_if_started_as_root():
         current = planning.inspect(config)
         if lines := messages.list_missing_setup(current):
-            return messages.print_setup(ctx, current.proxy, config.label, lines, dry_run=dry_run)
+            return MissingSetup(current.proxy, lines)
         if planning.has_unrecorded_guard(current, config.label):
             config = replace(config, has_list=True)
             audience.require_no_list_opened(ctx, config, change)
         check = guard.choose_address(ctx, current.proxy, config) if config.has_list else ""
-        admission = planning.Admission(networks, check, change.ends_list)
+        admission = planning.Admission(networks, check, change.ends_list, is_ca_given)
         plan = planning.build(ctx, current, config, names, admission)
-        survey = Survey(current)
-        review.require_closed(ctx, plan, survey, change, exposed)
-        exposure = messages.describe_exposure(plan, survey)
-    remark += guard.preview(ctx, plan, change.allowed) + _describe_inherited_lines(plan)
-    if dry_run:
-        return messages.print_dry_run(ctx, plan, exposure + remark)
-    if plan.is_needed:
-        messages.confirm(ctx, plan, exposure + remark)
-    _record_adoption(ctx, plan)
-
-    leaf = service.read_leaf()
+        review.require_closed(ctx, plan, change, exposed)
     if not config.source:
+        leaf = service.read_leaf()
         missing = (name for name in names if leaf is None or name not in leaf.names)
         change = change._replace(names=tuple(dict.fromkeys((*change.names, *missing))))
     change = change._replace(owns_place=bool(plan.old.text) and plan.old.place == config.place)
+    return Prepared(service, config, change, names, admission, exposed, plan, remark)
+
+
+def carry_out(ctx: CLIContext, site: Prepared) -> Task[deployment.Deployed]:
+    service, config, change, names, admission, _, plan, _ = site
+    _record_adoption(ctx, plan)
     previous = service.read_config()
-    is_new = previous is None
-    command = ctx.format_command(plan.new.command).text
+    command = ctx.format_command(change.repeat or plan.new.command).text
     if len(command) > TEXT_LENGTH_MAX // 2:
         command = ctx.format_command(f"cert add {config.label} ALL_ITS_OPTIONS").text
     with service.lock_for_command():
-        with interrupts.raise_once(), _pausing_probes(service, names, command):
-            _obtain_certificate(ctx, service, replace(config, unfinished=command), change, plan)
+        with _pausing_probes(service, names, command):
+            unfinished = replace(config, unfinished=command)
+            yield from _obtain_certificate(ctx, service, unfinished, change, plan)
             try:
                 guard.prepare(ctx, plan, change.allowed, is_foreign=bool(config.source))
-                site = _write_site(ctx, config, names or _read_names(service), admission, exposed)
-            except MeshError, KeyboardInterrupt:
-                if is_new:
+                writing = _write_site(ctx, site, names or _read_names(service))
+                written, result = yield from shared.run_locked(writing)
+            except MeshError, KeyboardInterrupt, GeneratorExit:
+                if previous is None:
                     _take_back(ctx, service)
                 raise
+            yield from shared.update_tests(written.old.tested, written.new.tested)
         listing.end_list(ctx, plan, admission, service.host)
-        site = site._replace(is_first=not (previous and previous.backend and plan.old.text))
-        site = listing.add_list(ctx, plan, site, service.host, change.allowed)
-        return deployment.apply(ctx, service, config, change._replace(site=site))
+        result = result._replace(is_first=not (previous and previous.backend and plan.old.text))
+        return (yield from deployment.deploy(ctx, service, config, change._replace(site=result)))
 
 
-def _describe_inherited_lines(plan: planning.Plan) -> str:
+def describe_inherited_lines(plan: planning.Plan) -> str:
     lines = "" if plan.old.text else plan.new.describe_user_lines()
     return f" The site also gets your earlier lines in {lines}." if lines else ""
 
@@ -142,19 +179,19 @@ def list_exposed(service: ServiceFiles, config: ServiceDescription) -> set[str]:
 def _record_adoption(ctx: CLIContext, plan: planning.Plan) -> None:
     """Come first, so that no failure deletes the certificate that the site's file reads."""
     if plan.is_adopted:
-        with locked(ctx):
+        with shared.locked(ctx):
             site_records.save(plan.old)
 
 
 def _correct_addresses(ctx: CLIContext, config: ServiceDescription) -> None:
     """Come before the plan, which needs a running nginx."""
-    with locked(ctx):
+    with shared.locked(ctx):
         site = site_records.read_own(ctx.home, config.label)
         if site is None or not (stale := stale_addresses.find(site)):
             return
     files = ", ".join(one.file for one in stale)
     ctx.confirm(f"Give {files} the addresses that your own sites have now, and reload nginx?")
-    with interrupts.raise_once(), locked(ctx):
+    with interrupts.raise_once(), shared.locked(ctx):
         stale_addresses.correct(site)
     ctx.screen.print_note(f"corrected the addresses in {files}")
 
@@ -212,7 +249,10 @@ def _read_names(service: ServiceFiles) -> tuple[str, ...]:
 
 @contextmanager
 def _pausing_probes(service: ServiceFiles, names: tuple[str, ...], command: str) -> Iterator[None]:
-    """Keep the node from reporting a name that the certificate has gained ahead of the site."""
+    """Keep the node from reporting a name that the certificate has gained ahead of the site.
+
+    The node also leaves the reload for that certificate to the site's transaction.
+    """
     before = service.read_config()
     leaf = service.read_leaf()
     if before is None or leaf is None or set(names) <= set(leaf.names):
@@ -220,12 +260,13 @@ def _pausing_probes(service: ServiceFiles, names: tuple[str, ...], command: str)
         return
     try:
         paused = replace(before, probes=(), paused_probes=before.entered.probes, unfinished=command)
-        service.save(paused, service.read_request())
+        service.save(paused, replace(service.read_request(), defers_reload=True))
         yield
     finally:
         if after := service.read_config():
             after = replace(after, probes=before.probes, paused_probes=before.paused_probes)
-            service.save(replace(after, unfinished=before.unfinished), service.read_request())
+            request = replace(service.read_request(), defers_reload=False)
+            service.save(replace(after, unfinished=before.unfinished), request)
 
 
 def _obtain_certificate(
@@ -234,7 +275,7 @@ def _obtain_certificate(
     config: ServiceDescription,
     change: ServiceChange,
     plan: planning.Plan,
-) -> None:
+) -> Task[None]:
     """Put a certificate with all the site's names in its directory, unless one is there."""
     previous = service.read_config()
     leaf = service.read_leaf()
@@ -243,7 +284,7 @@ def _obtain_certificate(
     is_same_place = previous and (previous.place, previous.user) == (config.place, config.user)
     if is_same_place and has_files and leaf and set(plan.new.names) <= set(leaf.names):
         return
-    with locked(ctx):
+    with shared.locked(ctx):
         if not plan.old.is_written:
             site_records.save(plan.new)
         if plan.current.proxy.container:  # no service owns what they all share
@@ -251,7 +292,7 @@ def _obtain_certificate(
     try:
         interim = _describe_interim(config, previous if leaf else None)
         change = change._replace(removed=(), container=None, is_interim=True)
-        deployment.apply(ctx, service, interim, change)
+        yield from deployment.deploy(ctx, service, interim, change)
     except MeshError as error:
         status = service.read_status()
         if status.awaits_approval:
@@ -278,39 +319,36 @@ def _describe_interim(
 
 
 def _write_site(
-    ctx: CLIContext,
-    config: ServiceDescription,
-    names: tuple[str, ...],
-    admission: planning.Admission,
-    exposed: set[str],
-) -> SiteResult:
+    ctx: CLIContext, site: Prepared, names: tuple[str, ...]
+) -> Task[tuple[planning.Plan, SiteResult]]:
     """Plan again, because an approval may have taken long, and another command may have run."""
-    with locked(ctx):
-        plan = planning.build(ctx, planning.inspect(config), config, names, admission)
-        current = plan.current
-        proxy = current.proxy
-        if is_changed := plan.is_needed:
-            current = transaction.run(current, [plan.change])
-        else:
-            _require_refusal(ctx, plan)
-            if plan.new != plan.old:
-                site_records.save(plan.new)
-        update_units(ctx)
-        port = templates.format_port(proxy.find_public_port())
-        survey = Survey(current)
-        written = replace(plan.new, text=plan.trial.text, trial=None)
-        result = SiteResult(
-            urls=tuple(f"https://{name}{port}" for name in names),
-            proxy=proxy.title,
-            backend=config.backend,
-            file=plan.new.file,
-            is_changed=is_changed,
-            verdict=usability.judge_all(survey, [written])[written.label],
-            is_backend_unverified=written.is_backend_unverified,
-        )
-        result = review.add_findings(ctx, plan, survey, result, exposed)
-    protected_sites.update(ctx, plan.old.tested, plan.new.tested)
-    return result
+    config = site.config
+    plan = planning.build(ctx, planning.inspect(config), config, names, site.admission)
+    plan = plan._replace(trial=replace(plan.trial, command=site.change.repeat))
+    proxy = plan.current.proxy
+    is_changed = plan.is_needed
+    current = yield from shared.commit(plan.current, plan.change if is_changed else None)
+    if not is_changed:
+        _require_refusal(ctx, plan)
+        if plan.new != plan.old:
+            site_records.save(plan.new)
+    written = replace(plan.new, text=plan.trial.text, trial=None)
+    survey, verdict = yield from shared.judge(current, written)
+    result = SiteResult(
+        urls=list_urls(proxy, names),
+        proxy=proxy.title,
+        backend=config.backend,
+        file=plan.new.file,
+        is_changed=is_changed,
+        verdict=verdict,
+        is_backend_unverified=written.is_backend_unverified,
+    )
+    return plan, review.add_findings(ctx, plan, survey, result, site.exposed)
+
+
+def list_urls(proxy: Proxy, names: tuple[str, ...]) -> tuple[str, ...]:
+    port = templates.format_port(proxy.find_public_port())
+    return tuple(f"https://{name}{port}" for name in names)
 
 
 def _require_refusal(ctx: CLIContext, plan: planning.Plan) -> None:

@@ -7,6 +7,7 @@ recovery closes one. Those guard the site, and say what is still open. Call this
 from msgspec.structs import replace
 
 from broker.cli.commands.cert.services.changes import ServiceChange, SiteResult
+from broker.cli.commands.cert.services.sites import shared
 from broker.cli.commands.cert.services.sites.planning import Plan
 from broker.cli.context import CLIContext
 from broker.cli.node import site_findings
@@ -14,13 +15,12 @@ from broker.common.deploy.options import NOBODY
 from broker.common.errors import ConflictError
 from broker.common.proxy import inspection, site_records, ways_around
 from broker.common.proxy.survey import Survey
+from broker.common.runtime import memo
 from broker.common.sentences import with_sudo
 from broker.wire.revocation.site_findings import OPENINGS
 
 
-def require_closed(
-    ctx: CLIContext, plan: Plan, survey: Survey, change: ServiceChange, exposed: set[str]
-) -> None:
+def require_closed(ctx: CLIContext, plan: Plan, change: ServiceChange, exposed: set[str]) -> None:
     """`exposed` are the services whose applications may have other ways in."""
     old = plan.old
     new = plan.new
@@ -29,6 +29,7 @@ def require_closed(
     is_opened = bool(old.check) and not new.check
     if NOBODY in change.allowed or not (is_new_route or is_opened):
         return
+    survey = shared.survey(plan.current)
     if new.check and new.label not in exposed:
         replaced = old.names if old.text else ()
         ways = ways_around.iter_to_application(survey, new.label, proxy, new.backend, replaced)
@@ -56,7 +57,8 @@ def add_findings(
     new = plan.new
     proxy = plan.current.proxy
     guarded = ways_around.list_guarded(survey, proxy, new.backend)
-    found = inspection.drop_accepted(inspection.inspect(survey, ctx.home).findings, exposed)
+    inspected = memo.recall((add_findings, survey), lambda: inspection.inspect(survey, ctx.home))
+    found = inspection.drop_accepted(inspected.findings, exposed)
     found = [
         f for f in found if f.service == new.label or (f.service in guarded and f.code in OPENINGS)
     ]

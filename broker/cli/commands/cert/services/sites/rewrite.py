@@ -6,7 +6,7 @@ from pathlib import Path
 import click
 import msgspec
 
-from broker.cli.commands.cert.services.sites import messages, planning, publishing, transaction
+from broker.cli.commands.cert.services.sites import messages, planning, shared, transaction
 from broker.cli.context import CLIContext
 from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.options import CommandWithGlobalOptions, pass_session
@@ -61,18 +61,18 @@ def rewrite(ctx: CLIContext, *, dry_run: bool) -> int:
     with run_as_root_if_started_as_root() as is_root:
         if not is_root:
             raise ForbiddenError("only root can change a proxy's sites", hint="repeat with sudo")
-    with run_as_root_if_started_as_root() if dry_run else publishing.locked(ctx):
+    with run_as_root_if_started_as_root() if dry_run else shared.locked(ctx):
         work = _plan(ctx)
     if dry_run:
         _print_differences(ctx, work)
     elif work.changes:
         reloads = " and ".join(messages.describe_reload(one.proxy) for one in work.changes)
         ctx.confirm(f"Rewrite {', '.join(work.files)}, and {reloads}?")
-        with publishing.locked(ctx):
+        with shared.locked(ctx):
             work = _plan(ctx)  # another command may have run meanwhile
             for current, changes in work.changes.items():
                 transaction.run(current, changes)
-            publishing.update_units(ctx)
+            shared.update_units(ctx)
     return _print_result(ctx, work, dry_run=dry_run)
 
 

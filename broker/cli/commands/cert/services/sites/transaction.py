@@ -59,10 +59,24 @@ def run(current: Configuration, changes: Sequence[Change]) -> Configuration:
         for change in changes:
             if change.trial.text:
                 site_records.write_roots(change.new)
-        return _run(current, changes)
+        return _run(current, _keep_one_import(changes))
     finally:
         for change in changes:
             site_records.delete_unused_roots(change.new)
+
+
+def _keep_one_import(changes: Sequence[Change]) -> list[Change]:
+    """Each new site of Caddy's plans the same import line, and a second would repeat them all.
+
+    The change that keeps it is committed first, so no undo takes it from a committed site.
+    """
+    first = next((change for change in changes if change.trial.caddyfile), None)
+    others = (
+        change._replace(trial=replace(change.trial, caddyfile="", import_line=""))
+        for change in changes
+        if change is not first
+    )
+    return [first, *others] if first else list(others)
 
 
 def _run(current: Configuration, changes: Sequence[Change]) -> Configuration:
@@ -78,10 +92,15 @@ def _run(current: Configuration, changes: Sequence[Change]) -> Configuration:
     baseline = answers.record(proxy, current.list_routes(), own_names)
     # A file that the user has deleted does not come back with a rollback.
     started = [
-        replace(old, text=old.read_file() or "", trial=replace(trial, command=new.command))
+        replace(
+            old,
+            text=old.read_file() or "",
+            trial=replace(trial, command=trial.command or new.command),
+        )
         for old, new, trial in changes
     ]
     staying = [change.new for change in changes if change.trial.text]
+    may_close = len(staying) < len(changes) and all(record.is_kept for record in staying)
     with interrupts.raise_once() as ignore_signals:
         try:
             for record, change in zip(started, changes, strict=True):
@@ -94,7 +113,7 @@ def _run(current: Configuration, changes: Sequence[Change]) -> Configuration:
             for record in staying:
                 if not record.is_kept:  # whose own lines may be yet to come
                     require_refusal(proxy, record)
-            _require_same(proxy, baseline, may_close=not staying)
+            _require_same(proxy, baseline, may_close=may_close)
             ignore_signals()
             for _, new, trial in changes:
                 site_records.save(replace(new, text=trial.text, trial=None))
@@ -110,12 +129,13 @@ def _run(current: Configuration, changes: Sequence[Change]) -> Configuration:
 def undo_interrupted() -> list[SiteRecord]:
     """Undo the changes of commands that were killed, and return their records."""
     records = [record for record in site_records.list_all() if record.trial]
-    for record in records:
-        _restore_files(record)
-        if proxy := process.find(record.proxy, record.container, record.engine):
+    _restore_all(records)
+    for key in dict.fromkeys((one.proxy, one.container, one.engine) for one in records):
+        if proxy := process.find(*key):
             with suppress(ProxyError):  # the caller finds and reports an invalid configuration
                 proxy.reload()
                 _pause()
+    for record in records:
         site_records.save(replace(record, trial=None))
         site_records.delete_unused_roots(record)
     return records
@@ -127,6 +147,12 @@ def _append_import(trial: Trial) -> None:
         with Path(trial.caddyfile).open("ab", buffering=0) as file:
             file.write(trial.import_line.encode())
             os.fsync(file.fileno())
+
+
+def _restore_all(records: Sequence[SiteRecord]) -> None:
+    """The import line goes last, together with its directory if that is then empty."""
+    for record in sorted(records, key=lambda one: bool(one.trial and one.trial.caddyfile)):
+        _restore_files(record)
 
 
 def _restore_files(record: SiteRecord) -> None:
@@ -147,8 +173,7 @@ def _restore_files(record: SiteRecord) -> None:
 def _roll_back(proxy: Proxy, started: Sequence[SiteRecord], baseline: answers.Baseline) -> str:
     """Return what is still not as it was, or ""."""
     try:
-        for record in started:
-            _restore_files(record)
+        _restore_all(started)
         proxy.reload()
         for record in started:
             site_records.save(replace(record, trial=None))
