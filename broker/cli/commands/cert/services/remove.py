@@ -245,6 +245,7 @@ def _carry_out(
     label = service.label
     existed = path_checks.exists(service.config_file)
     listed = site_list.fetch(ctx.create_api_client(), label) if revoke else None
+    affected = () if service.read_use() == "server" else None  # its certificate opens no site
     # If the CA cannot be reached, nothing is deleted.
     revoked = revoke and service.release(ctx)
     is_lost = ctx.screen.has_problem(ProblemCode.SERVICE_PROBLEM)  # the warning of `release`
@@ -270,7 +271,9 @@ def _carry_out(
     }
     status: int = Exit.OK
     if wait is not None:
-        report = enforcement.Report(ctx, wait.ms, has_match=revoked and not is_lost)
+        report = enforcement.Report(
+            ctx, wait.ms, has_match=revoked and not is_lost, affected=affected
+        )
         payload |= report.finish(["proxies"])
         status = Exit.ATTENTION if is_lost else report.get_exit_status()
     if ctx.json:

@@ -33,6 +33,7 @@ from broker.common.proxy.fragments import kept
 from broker.common.proxy.process import Proxy
 from broker.common.runtime import memo
 from broker.common.sentences import with_sudo
+from broker.wire.monitoring.problems import ProblemCode
 
 
 def plan(
@@ -179,6 +180,9 @@ class _Planner:
         if step.reload:
             ctx.screen.print_note(" ".join(site.remarks))
         settled = _settle(ctx, service, step)
+        if settled.action == Action.NONE and not is_complete:
+            text = f"{plan.new.names[0]} is not guarded, because your site lacks some of its lines"
+            ctx.screen.warn(ProblemCode.CHECK_AVOIDABLE, text)
         # Its test changes nothing, and says what the user's lines lack.
         is_sound = is_complete and not site.other_end
         return settled if is_sound else dataclasses.replace(settled, start=step.start)
