@@ -13,7 +13,13 @@ import pytest
 from msgspec.structs import replace
 
 from broker.cli.api import service_grants
-from broker.cli.commands.cert.services import container, deployment, destination, edit
+from broker.cli.commands.cert.services import (
+    container,
+    deployment,
+    destination,
+    edit,
+    saved_options,
+)
 from broker.cli.commands.cert.services.certs import ServiceFiles
 from broker.cli.service import (
     hook_problems,
@@ -62,9 +68,10 @@ def wiki(worker, certmesh, home, monkeypatch):
 @pytest.fixture
 def plan(wiki, monkeypatch):
     """Act as root on an unprivileged node, and record what root would set up."""
-    monkeypatch.setattr(
-        edit, "run_as_root_if_started_as_root", lambda: nullcontext(enter_result=True)
-    )
+    for module in (edit, saved_options):
+        monkeypatch.setattr(
+            module, "run_as_root_if_started_as_root", lambda: nullcontext(enter_result=True)
+        )
     monkeypatch.setattr(hook_problems, "is_root_node", lambda _: False)
     monkeypatch.setattr(type(wiki), "wait", lambda *_: None)
     monkeypatch.setattr(destination, "plan", Mock(side_effect=lambda _, config, __: (config, [])))

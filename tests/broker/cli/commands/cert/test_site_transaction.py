@@ -115,3 +115,31 @@ def test_edited_site_that_admits_everyone_shows_its_difference(proxy):
     with pytest.raises(ConflictError, match="edited"):
         publishing._require_refusal(ctx, planning.Plan(proxy, site, site, Trial("")))
     ctx.screen.print_note.assert_any_call("+# mine")
+
+
+def plan_new_sites(proxy, **trial):
+    changes = []
+    for label in ("a", "b", "c"):
+        names = (f"{label}.local",)
+        place = str(proxy.directory)
+        new = SiteRecord(label, "/h", "", "nginx", f"{place}/{label}.conf", place, names, "app:80")
+        text = NginxTemplate().render(dataclasses.replace(SITE, label=label, names=names))
+        changes.append(transaction.Change(new, new, Trial(text, **trial)))
+    return changes
+
+
+def test_new_sites_share_one_reload_and_one_import_line(proxy, tmp_path):
+    main = tmp_path / "Caddyfile"
+    main.write_text("mine")
+    transaction.run(proxy, plan_new_sites(proxy, caddyfile=str(main), import_line="\nimport x\n"))
+    assert (main.read_text(), proxy.reloads, len(proxy.loaded)) == ("mine\nimport x\n", 1, 3)
+
+
+def test_trials_of_a_killed_command_are_undone_with_one_reload(proxy, monkeypatch):
+    monkeypatch.setattr(transaction.process, "find", lambda *_: proxy)
+    for _, new, trial in plan_new_sites(proxy):
+        site_records.save(replace(new, trial=trial))
+        Path(new.file).write_text(trial.text)
+    assert len(transaction.undo_interrupted()) == 3
+    assert (proxy.reloads, proxy.loaded) == (1, {})
+    assert not any(record.is_written for record in site_records.list_all())

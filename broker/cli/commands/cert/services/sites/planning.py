@@ -150,6 +150,8 @@ def build(
         old = _adopt(new, site.place)
         is_adopted = bool(old.text)
     own_names = old.names if path_checks.exists(file) else ()
+    if old.trial:  # a plan that changes nothing still sees what a killed command has written
+        own_names += templates.read_names(old.trial.text)
     plan = Plan(current, old, new, current.plan(site, file, own_names), is_adopted)
     if plan.is_needed:
         require_unedited(ctx, old)

@@ -2,7 +2,6 @@
 
 import os
 from collections.abc import Iterator, Sequence
-from itertools import permutations
 
 from broker.cli.commands.cert.services.sites import shared
 from broker.cli.commands.cert.services.sites.planning import Plan
@@ -72,16 +71,21 @@ def _iter_ways_around(plans: Sequence[Plan]) -> Iterator[Refusal]:
     reached = [
         (plan.new, survey.locate(plan.current.proxy, plan.new.backend).endpoints) for plan in plans
     ]
-    for (guarded, endpoints), (other, other_endpoints) in permutations(reached, 2):
-        is_new_pair = guarded.label in changed or other.label in changed
-        is_closed = guarded.check and not guarded.is_exposed
-        if is_new_pair and is_closed and endpoints & other_endpoints:
+    closed = [
+        (site, endpoints) for site, endpoints in reached if site.check and not site.is_exposed
+    ]
+    for site, endpoints in reached:
+        avoided = (
+            other.label
+            for other, others in closed
+            if other is not site and endpoints & others and changed & {site.label, other.label}
+        )
+        if label := next(avoided, None):
             error = ConflictError(
-                f"{other.label} would reach the application of {guarded.label} without its list",
-                hint=f"make them one site with both names, or give {guarded.label} "
-                "backend-exposed = true",
+                f"{site.label} would reach the application of {label} without its list",
+                hint=f"make them one site with both names, or give {label} backend-exposed = true",
             )
-            yield Refusal((other.label,), error)
+            yield Refusal((site.label,), error)
 
 
 def _changes_route(plan: Plan) -> bool:
