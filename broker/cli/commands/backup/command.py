@@ -400,8 +400,8 @@ def _print_backup_info(ctx: CLIContext, command: str, info: RestoreResult) -> No
         screen.line("to finish, once the node is up and your programs have their configuration:")
     for step in info.replacement:
         screen.line(t"  {format_step(step)}")
-    for line in suggest_file(info.replacement):
-        screen.line(line)
+    for comment in suggest_file(info.replacement):
+        screen.line(comment)
 
 
 def _describe_backup_contents(info: RestoreResult) -> str:

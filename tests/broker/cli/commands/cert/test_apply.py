@@ -45,7 +45,7 @@ class Steps:
         self.mesh = mesh
         self.host = host
         self.results = {}
-        self.refusals = ()
+        self.refusals = self.remarks = ()
         self.entries = {}
 
     def plan(self, ctx, entries, removed=(), **_):
@@ -75,6 +75,7 @@ class Steps:
             urls=tuple(f"https://{name}" for name in entry.names),
             backend=backend,
             options=(OptionChange("backend", old.backend, backend),) if is_moved else (),
+            remarks=self.remarks,
             has_list=has_list,
             starts_list=has_list and not had_list,
             is_opening=had_list and not has_list,
@@ -168,6 +169,14 @@ def test_dry_run_reports_drift_and_changes_nothing(apply):
     assert (done["changed"], done["drift"]) == (True, False)
     for options in ("--dry-run --json", "--json"):
         assert not apply(WIKI, options).body["changed"]
+
+
+def test_dry_run_reports_trouble_that_no_change_would_fix(apply, steps):
+    apply(WIKI)
+    steps.remarks = (Advice("still open", "check.avoidable"),)
+    planned = apply(WIKI, "--dry-run --json", Exit.ATTENTION)
+    assert get_states(planned) == {"wiki": "attention"}
+    assert not planned.body["changed"]
 
 
 def test_only_root_applies(apply, monkeypatch):

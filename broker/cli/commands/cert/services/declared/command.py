@@ -61,10 +61,7 @@ def apply(ctx: CLIContext, *, file: str, dry_run: bool, prune: bool, sync_lists:
     proposal = _propose(ctx, services, Path(file).absolute(), prune=prune, sync_lists=sync_lists)
     report.print_plan(ctx, proposal)
     if dry_run:
-        run = report.Run(
-            proposal=proposal, comparison=proposal.comparison, syncs=proposal.syncs, dry_run=True
-        )
-        return report.print_result(ctx, run)
+        return report.print_result(ctx, report.Run.preview(proposal))
 
     if question := proposal.format_question():
         ctx.confirm(question)

@@ -30,7 +30,7 @@ class Run:
     """What has come of a proposal.
 
     Attributes:
-        outcomes: By label. A dry run has none, and neither has a site that was held.
+        outcomes: By label. A site that was held has none.
         held: The guarded sites whose opening was not confirmed.
         comparison: The lists as they are now.
     """
@@ -41,6 +41,22 @@ class Run:
     outcomes: Mapping[str, Outcome] = field(default_factory=dict)
     held: Sequence[str] = ()
     dry_run: bool = False
+
+    @classmethod
+    def preview(cls, proposal: Proposal) -> Run:
+        """Return a dry run. Its only outcomes are warnings about services that need no change."""
+        outcomes = {
+            step.label: Outcome(label=step.label, state=State.ATTENTION, advice=step.remarks)
+            for step in proposal.steps
+            if step.action is Action.NONE and any(remark.code for remark in step.remarks)
+        }
+        return cls(
+            proposal=proposal,
+            comparison=proposal.comparison,
+            syncs=proposal.syncs,
+            outcomes=outcomes,
+            dry_run=True,
+        )
 
     @property
     def completed(self) -> list[Step]:
@@ -163,7 +179,7 @@ def _describe_drift(found: lists.Difference) -> str:
 
 
 def _summarize(run: Run, document: result.FileApplied) -> str:
-    states = [service.state for service in document.services]
+    states: list[str] = [service.state for service in document.services]
     if run.dry_run:
         parts = plan.count_actions(run.proposal.changes, ("to add", "to change", "to remove"))
         parts += plan.count_syncs(run.synced, "to sync")
