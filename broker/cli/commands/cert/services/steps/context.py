@@ -53,6 +53,10 @@ class StepContext(CLIContext):
     def settings(self) -> Settings:
         return self._command.settings
 
+    @settings.setter
+    def settings(self, settings: Settings) -> None:
+        self._command.settings = settings
+
     @override
     def invalidate_settings(self) -> None:
         self._command.invalidate_settings()
