@@ -125,11 +125,6 @@ class ServiceFiles(msgspec.Struct, frozen=True):
     def save(self, config: ServiceDescription, request: CommandRequest) -> None:
         write_atomic_keep_group_read(self.config_file, SavedService(config, request).encode())
 
-    def submit_and_wait(
-        self, ctx: CLIContext, config: ServiceDescription, request: CommandRequest
-    ) -> ServiceStatus | None:
-        return self.wait(ctx, config, self.submit(config, request))
-
     def delete(self, ctx: CLIContext, *, keep_files: bool) -> str:
         """Undo `cert add` on this host. Return the directory whose copies were deleted, or ""."""
         from broker.cli.commands.cert.services import destination  # noqa: PLC0415 (`cert list` is faster without)
