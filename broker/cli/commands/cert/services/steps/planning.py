@@ -134,7 +134,10 @@ class _Planner:
             is_opening=bool(plan.old.is_written and plan.old.check and not plan.new.check),
         )
         _add_site_remarks(ctx, site)
-        return _settle(ctx, service, step)
+        settled = _settle(ctx, service, step)
+        if service.read_status().report.is_backend_down:  # it may have been started since
+            return dataclasses.replace(settled, start=step.start)
+        return settled
 
     def _plan_guard(self, ctx: StepContext, service: ServiceFiles, entry: Entry) -> Step | Refusal:
         config, allowed = entries.describe_guard(ctx, entry)
