@@ -15,7 +15,10 @@ ANSIBLE = DOWNLOAD_DIR / "ansible" / "bin" / "ansible-playbook"
 SCRIPT = "cp 'a b' $HOME"
 CERTMESH = """cd "$0"; host=$1; command=$2
 [ "$2 $3" != "cert grant" ] || command=grant
+[ "$2 $3" != "cert apply" ] || command=apply
 case $host.$command in
+    *.apply) shift 4; echo "$@" >>$host.log; cat $host.json; exit $(cat $host.status) ;;
+    member.grant) shift 3; echo "$@" >>grants ;;
     new.up) test -e joined || exit 6 ;;
     new.invite) mkdir asked && exit 4; echo '{"changed": true, "invite": "cm1:own"}'; exit ;;
     new.join) cat >joined ;;
@@ -39,6 +42,7 @@ pytestmark = [
         not ANSIBLE.exists(), reason="Ansible is not downloaded (try make services)"
     ),
 ]
+needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="the role gives the file to root")
 
 
 def play(directory: Path, hosts: dict, *after: dict, start="main", **variables) -> dict[str, str]:
@@ -113,6 +117,9 @@ def test_invalid_variable_is_named_before_any_change(tmp_path: Path) -> None:
         "settings": ["log.level"],
         "rejoin": "maybe",
         "invite": None,
+        "sites_file": "missing.toml",
+        "sites_lists": True,
+        "sites_prune": "all",
     }
     hosts = {name: {f"certmesh_{name}": value} for name, value in invalid.items()}
     failures = play(tmp_path, hosts, certmesh_ssh=True)
@@ -153,3 +160,88 @@ def test_only_a_person_whom_the_inventory_does_not_name_fails_the_role(tmp_path:
     errors = play(tmp_path, hosts)
     assert list(errors) == ["surplus"]
     assert "still admits ben" in errors["surplus"]
+
+
+SITES = """
+[defaults]
+domain = ["local", "apps.home.arpa"]
+[sites.wiki]
+[sites.named]
+name = "own.lan"
+[sites.same]
+[sites.public]
+from = "/etc/letsencrypt/live/example.org"
+[guards.kept]
+name = "kept.example.org"
+[services.mqtt]
+name = ["mqtt.lan"]
+use = "client"
+"""
+
+
+def apply_file(directory: Path, results: dict, hosts: dict, *after: dict) -> dict[str, str]:
+    """Run the tasks for a file, where `cert apply` gives each host this status and these fields."""
+    (directory / "sites.toml").write_text(SITES, encoding="utf-16", newline="\r\n")
+    for host, (status, fields) in results.items():
+        document = {"changed": False, "services": [], "lists": []} | fields
+        (directory / f"{host}.json").write_text(json.dumps(document))
+        (directory / f"{host}.status").write_text(str(status))
+    return play(
+        directory,
+        {host: hosts.get(host, {}) for host in results},
+        *after,
+        start="sites",
+        certmesh_sites_file="sites.toml",
+        certmesh_sites_path=f"{directory}/{{{{ inventory_hostname }}}}.toml",
+    )
+
+
+@needs_root
+def test_member_is_granted_only_the_files_names_whatever_it_asks_for(tmp_path: Path) -> None:
+    actions = dict.fromkeys(("wiki", "named", "public", "kept", "mqtt", "bank"), "add")
+    services = [
+        {"service": label, "action": action, "state": "done", "urls": ["https://bank.lan"]}
+        for label, action in (actions | {"same": "none"}).items()
+    ]
+    results = dict.fromkeys(("member", "primary"), (0, {"services": services}))
+    hosts = {host: {"certmesh_ca_hosts": ["primary"]} for host in results}
+    assert not apply_file(tmp_path, results, hosts)
+    assert (tmp_path / "grants").read_text().splitlines() == [
+        "wiki@member --name wiki.local --name wiki.apps.home.arpa",
+        "named@member --name own.lan",
+        "mqtt@member --name mqtt.lan --use client",
+    ]
+    assert (tmp_path / "primary.log").read_text() == "--yes\n"
+
+
+@needs_root
+def test_file_syncs_and_prunes_only_if_asked_and_reports_what_it_left(tmp_path: Path) -> None:
+    surplus = (3, {"lists": [{"service": "wiki", "surplus": ["ben"]}]})
+    results = {
+        "surplus": surplus,
+        "external": surplus,
+        "withdrawn": (3, {"lists": [{"service": "wiki", "surplus": [], "withdrawn": ["ben"]}]}),
+        "asked": (0, {"changed": True}),
+        "waiting": (9, {}),
+    }
+    hosts = {
+        "external": {"certmesh_sites_lists": "external"},
+        "asked": {"certmesh_sites_lists": "sync", "certmesh_sites_prune": True},
+    }
+    report = {"fail": {"msg": "was changed"}, "when": "certmesh_result is changed"}
+    errors = apply_file(tmp_path, results, hosts, report)
+    assert set(errors) == {"surplus", "asked", "waiting"}, errors
+    assert "still admits ben" in errors["surplus"]
+    assert "was changed" in errors["asked"]
+    lines = {host: (tmp_path / f"{host}.log").read_text() for host in results}
+    assert lines == dict.fromkeys(results, "--yes\n") | {"asked": "--prune --sync-lists --yes\n"}
+
+
+def test_service_in_both_the_file_and_the_inventory_is_refused(tmp_path: Path) -> None:
+    (tmp_path / "sites.toml").write_text(SITES)
+    hosts = {
+        name: {"certmesh_services": [{"name": name, "names": ["a.lan"]}]} for name in ("wiki", "b")
+    }
+    errors = play(tmp_path, hosts, start="validate", certmesh_sites_file="sites.toml")
+    assert [*errors] == ["wiki"], errors
+    assert "only one of" in errors["wiki"]

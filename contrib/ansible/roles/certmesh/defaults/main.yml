@@ -34,7 +34,18 @@ certmesh_settings: {}
 #   - {name: web, command: [systemctl, reload, nginx], options: [--probe, "443"]}
 certmesh_hooks: []
 
-# Services with their own certificate. A name must be unique in the mesh. `options` are those of `certmesh cert add`.
+# A file on the control node with the host's sites, guards and services, for `certmesh cert apply`.
+certmesh_sites_file: ""
+
+# Whether to remove the services that the file has created and no longer has.
+certmesh_sites_prune: false
+
+# What to do when a site's list differs from the file. `check` fails if the site admits somebody whom the file does not
+# name, `sync` passes --sync-lists, and `external` only shows the difference.
+certmesh_sites_lists: check
+
+# Further services, such as those with a command, which a file cannot have. Each takes one `cert add`.
+# A name must be unique in the mesh. `options` are those of `certmesh cert add`.
 #   - {name: wiki, names: [wiki.lan], options: [--for, nginx]}
 # Add `share: true` for a name that a service on another host has, or for a key holder's own name.
 # A site needs --allow, which sets only its first list:

@@ -61,3 +61,7 @@
 
     - name: Configure names, standbys, services and SSH
       ansible.builtin.import_tasks: configure.yml
+
+    - name: Apply the file of sites
+      ansible.builtin.include_tasks: sites.yml
+      when: certmesh_sites_file | length > 0

@@ -27,11 +27,11 @@
         {% endfor %}
       {% endmacro %}
 
-      {% for name in ['package', 'invite', 'secrets_file']
+      {% for name in ['package', 'invite', 'secrets_file', 'sites_file']
          if query('ansible.builtin.vars', 'certmesh_' ~ name)[0] is not sequence %} {# a vault value is no string #}
         certmesh_{{ name }} must be a string.
       {% endfor %}
-      {% for name, value in [('ssh', certmesh_ssh), ('rejoin', certmesh_rejoin)]
+      {% for name, value in [('ssh', certmesh_ssh), ('rejoin', certmesh_rejoin), ('sites_prune', certmesh_sites_prune)]
          if value | string | lower not in ['true', 'false', 'yes', 'no', 'on', 'off', '1', '0'] %}
         certmesh_{{ name }} must be true or false.
       {% endfor %}
@@ -41,6 +41,20 @@
       {{ check_list('certmesh_init_options', certmesh_init_options) }}
       {{ check_entries('certmesh_hooks', certmesh_hooks, 'command', ['options']) }}
       {{ check_entries('certmesh_services', certmesh_services, 'names', ['options', 'share', 'external_list']) }}
+
+      {% if certmesh_sites_lists not in ['check', 'sync', 'external'] %}
+        certmesh_sites_lists must be check, sync or external.
+      {% endif %}
+      {% if certmesh_sites_file is string and certmesh_sites_file %}
+        {% if certmesh_sites_source is not file %}
+          certmesh_sites_file must be a file on the control node, which {{ certmesh_sites_file }} is not.
+        {% else %}
+          {% for entry in certmesh_sites_source | certmesh_grants
+             if entry.name in certmesh_services | map(attribute='name', default='') | list %}
+            {{ entry.name }} must be in only one of certmesh_sites_file and certmesh_services.
+          {% endfor %}
+        {% endif %}
+      {% endif %}
 
       {% if certmesh_settings is not mapping %}
         certmesh_settings must map settings to values.

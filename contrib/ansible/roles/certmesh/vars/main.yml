@@ -3,6 +3,13 @@ certmesh_cli: [certmesh, --json, --no-input, --operator, "{{ certmesh_operator }
 # Ansible evaluates delegate_to even for a task that it skips, and without certmesh_ca_hosts no primary is known.
 certmesh_delegate: "{{ certmesh_primary | default(inventory_hostname) }}"
 
+# `cert apply --prune` knows a file by its path on the host, so that path never changes.
+certmesh_sites_path: /etc/certmesh-sites.toml
+certmesh_sites_source: "{{ query('ansible.builtin.first_found', certmesh_sites_file, skip=true) | first | default('') }}"
+certmesh_apply: >-
+  {{ certmesh_cli + ['cert', 'apply', certmesh_sites_path] + (['--prune'] if certmesh_sites_prune | bool else [])
+     + (['--sync-lists'] if certmesh_sites_lists == 'sync' else []) }}
+
 # Exit statuses of the certmesh command.
 certmesh_attention: 3
 certmesh_unreachable: 4
