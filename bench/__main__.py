@@ -25,6 +25,7 @@ from bench import (
     resource_usage,
     revocation_check,
     site_lists,
+    sites_file,
     startup_and_recovery,
     timer_member,
 )
@@ -39,6 +40,7 @@ BENCHMARKS = {
     "check": revocation_check.measure,
     "lists": site_lists.compare,
     "sites": guarded_sites.measure,
+    "apply": sites_file.measure,
     "proxy": open_site.measure,
     "guard": guard_cost.measure,
     "failover": failover.measure,

@@ -1,11 +1,8 @@
 """How the CPU time of the commands and the inspection grows with a host's guarded sites."""
 
-import os
 import statistics
-import tempfile
-from pathlib import Path
-from types import SimpleNamespace
 
+from bench import packaged_host
 from bench.report import BenchmarkResult, summarize_samples
 from tests.system.packaging import backend_host
 from tests.system.packaging.deployment_site import PRIMARY
@@ -21,18 +18,14 @@ INSPECT = "/usr/lib/certmesh/bin/python3 -I -m broker.common.proxy /var/lib/cert
 
 def measure() -> list[BenchmarkResult]:
     """Each time is that of the command and its children, behind nginx."""
-    if os.geteuid():
-        raise RuntimeError("a packaged host needs root")
-    with tempfile.TemporaryDirectory(prefix="cm-sites-") as directory:
-        factory = SimpleNamespace(mktemp=lambda _: Path(tempfile.mkdtemp(dir=directory)))
-        with backend_host.boot(factory) as host:
-            host.make_phone("anna", " ".join(PRIMARY))
-            backend_host.start(host, "nginx")
-            adds = [_add(host, number) for number in range(FEW + 1)]
-            few = [_time_s(host, "certmesh doctor") for _ in range(ROUNDS)]
-            adds += [_add(host, number) for number in range(FEW + 1, MANY + 1)]
-            many = [_time_s(host, "certmesh doctor") for _ in range(ROUNDS)]
-            inspections = [_time_s(host, INSPECT) for _ in range(ROUNDS)]
+    with packaged_host.boot() as host:
+        host.make_phone("anna", " ".join(PRIMARY))
+        backend_host.start(host, "nginx")
+        adds = [_add(host, number) for number in range(FEW + 1)]
+        few = [packaged_host.time_cpu_s(host, "certmesh doctor") for _ in range(ROUNDS)]
+        adds += [_add(host, number) for number in range(FEW + 1, MANY + 1)]
+        many = [packaged_host.time_cpu_s(host, "certmesh doctor") for _ in range(ROUNDS)]
+        inspections = [packaged_host.time_cpu_s(host, INSPECT) for _ in range(ROUNDS)]
     first = statistics.median(adds[FEW + 1 - ROUNDS : FEW + 1])
     shares = [100 * one / (INTERVAL_MS / 1000) for one in inspections]
     return [
@@ -48,11 +41,6 @@ def _add(host: ProxyHost, number: int) -> float:
     label = f"site{number}"
     backend_host.grant(host, label)
     options = f"--backend {FIRST_PORT + number} --allow anna --yes"
-    spent_s = _time_s(host, f"certmesh cert add {label} {options}")
+    spent_s = packaged_host.time_cpu_s(host, f"certmesh cert add {label} {options}")
     host.run(f"test -e {backend_host.FILES['nginx'].format(label)}")
     return spent_s
-
-
-def _time_s(host: ProxyHost, line: str) -> float:
-    done = host.run(f"bash -c 'TIMEFORMAT=\"%U %S\"; time {line} >/dev/null 2>&1; true'")
-    return sum(map(float, done.stderr.split()))

@@ -223,6 +223,7 @@ def test_file_syncs_and_prunes_only_if_asked_and_reports_what_it_left(tmp_path: 
         "withdrawn": (3, {"lists": [{"service": "wiki", "surplus": [], "withdrawn": ["ben"]}]}),
         "asked": (0, {"changed": True}),
         "waiting": (9, {}),
+        "unread": (3, {"lists": None}),
     }
     hosts = {
         "external": {"certmesh_sites_lists": "external"},
@@ -230,7 +231,7 @@ def test_file_syncs_and_prunes_only_if_asked_and_reports_what_it_left(tmp_path: 
     }
     report = {"fail": {"msg": "was changed"}, "when": "certmesh_result is changed"}
     errors = apply_file(tmp_path, results, hosts, report)
-    assert set(errors) == {"surplus", "asked", "waiting"}, errors
+    assert set(errors) == {"surplus", "asked", "waiting", "unread"}, errors
     assert "still admits ben" in errors["surplus"]
     assert "was changed" in errors["asked"]
     lines = {host: (tmp_path / f"{host}.log").read_text() for host in results}

@@ -39,9 +39,14 @@
 - name: Show the sites and the lists that need attention
   ansible.builtin.debug:
     msg: "{{ item }}"
-  loop: "{{ (certmesh_result.stdout | from_json).services | selectattr('state', 'eq', 'attention') | list + (certmesh_result.stdout | from_json).lists }}"
+  loop: "{{ (certmesh_result.stdout | from_json).services | selectattr('state', 'eq', 'attention') | list + (certmesh_result.stdout | from_json).lists | default([], true) }}"
   loop_control:
     label: "{{ item.service }}"
+
+- name: Report that the lists could not be compared
+  ansible.builtin.fail:
+    msg: The primary did not answer, so the sites' lists were not compared with {{ certmesh_sites_file }}. Run the role again.
+  when: (certmesh_result.stdout | from_json).lists is none and certmesh_sites_lists != 'external'
 
 - name: Report the people whom a site admits but the file does not name
   ansible.builtin.fail:
@@ -49,7 +54,7 @@
       {{ item.service }} still admits {{ item.surplus | join(', ') }}, whom {{ certmesh_sites_file }} does not name.
       To take them off, set `certmesh_sites_lists: sync`. If you keep the lists with `certmesh person allow`
       or the dashboard, set `certmesh_sites_lists: external`.
-  loop: "{{ (certmesh_result.stdout | from_json).lists | selectattr('surplus') | list }}"
+  loop: "{{ (certmesh_result.stdout | from_json).lists | default([], true) | selectattr('surplus') | list }}"
   loop_control:
     label: "{{ item.service }}"
   when: certmesh_sites_lists != 'external'
