@@ -106,8 +106,8 @@ def test_one_file_sets_up_all_sites_and_one_default_names_them(host, proxy, coun
         after = (host.site.shell(STATE), count_reloads(host))
         host.run(f"{APPLY} --dry-run")
         assert not host.ask(APPLY)["changed"]
-        host.site.write("/root/export.toml", host.run("certmesh cert export").stdout)
-        assert not host.ask("certmesh cert apply /root/export.toml")["changed"]
+        host.site.write(FILE, host.run("certmesh cert export").stdout)
+        assert not host.ask(APPLY)["changed"]
         assert (host.site.shell(STATE), count_reloads(host)) == after
     require_old_site(host)
     assert list_site_findings(host) == []
