@@ -65,13 +65,14 @@ def test_export_of_an_upgraded_host_restores_its_sites_without_those_who_left(tm
         backend_host.start(old, "nginx")
         old.site.shell(OLD_SERVICES)
         install_certmesh(old.site.host)
-        old.run("certmesh up --timeout 3m")
+        old.run("certmesh up --timeout 3m && certmesh cert rewrite --yes")
         export = old.run("certmesh cert export").stdout
         assert "sesame" not in export
         assert tomllib.loads(export)["sites"]["photos"]["allow"] == list(PEOPLE)
         old.site.write(FILE, export)
         before = (old.site.shell(STATE), count_reloads(old))
-        assert not old.ask(APPLY)["changed"]
+        applied = old.ask(APPLY)
+        assert not applied["changed"], json.dumps(applied)
         assert (old.site.shell(STATE), count_reloads(old)) == before
 
         take_off_ben_and_carl(old, "certmesh")
