@@ -32,7 +32,7 @@ SUITES = ("quick", "slow", "nodes", *NODE_PARTS, *PARTS)
 PATHS = {**NODE_PARTS, **PARTS, "heap": PARTS["heap"] + REPEATED_WITH_HEAP_SHARING}
 """The only places where a suite has tests. Collecting all the others would take longer."""
 FIRST = (
-    "real_applications",
+    *("real_applications", "sites_file", "sites_file_replacement"),
     *("everyday_events", "app_containers", "machine_replacement", "deployments", "dead_ca"),
     *("public_certificates", "rebuild", "seasons", "debian_releases", "upgrade", "fleet"),
     *("one_service", "app_polite_probes", "key_secrets", "first_day", "servers_in_use"),
