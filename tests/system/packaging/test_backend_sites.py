@@ -105,6 +105,67 @@ def test_site_serves_the_application_and_leaves_with_its_service(host, proxy):
     require_old_site(host)
 
 
+MIXED = """
+[sites.a-{proxy}]
+backend = 3000
+name = "a-{proxy}.{domain}"
+allow = ["everyone"]
+
+[sites.b-{proxy}]
+backend = 3001
+name = "b-{proxy}.{domain}"
+allow = []
+
+[guards.mine-{proxy}]
+name = "mine.lan"
+backend = 3002
+allow = []
+"""
+MINE = {
+    "nginx": "} server { listen 443 ssl; server_name mine.lan; ssl_certificate /srv/old/crt;\n"
+    "ssl_certificate_key /srv/old/key; location / { proxy_pass http://127.0.0.1:3002; }",
+    "caddy": "mine.lan {\n\ttls /srv/old/crt /srv/old/key\n\treverse_proxy 127.0.0.1:3002\n}\n",
+}
+
+
+@both_proxies
+def test_sites_and_guards_of_a_file_share_each_reload(host, proxy):
+    start(host, proxy, more=MINE[proxy])
+    for label in (f"a-{proxy}", f"b-{proxy}"):
+        grant(host, label, f"{label}.local")
+
+    def apply(text, status, options=""):
+        host.site.write("/root/sites.toml", text)
+        before = count_reloads(host)
+        host.run(f"certmesh cert apply /root/sites.toml --yes {options}", status)
+        return count_reloads(host) - before
+
+    text = MIXED.format(proxy=proxy, domain="local")
+    state = host.site.shell(STATE)
+    assert apply(text.replace("3000", "3001"), Exit.REFUSED) == 0  # a way around the list of b
+    assert host.site.shell(STATE) == state
+    assert apply(text, Exit.ATTENTION) == 1  # mine.lan lacks the guard's line
+    assert fetch_echo(host, f"a-{proxy}.local")["port"] == 3000
+    assert host.visit(f"https://b-{proxy}.local")[0] == 403
+    state = host.site.shell(STATE)
+    assert apply(text, Exit.ATTENTION) == 0
+    assert host.site.shell(STATE) == state
+
+    for label in (f"a-{proxy}", f"b-{proxy}"):
+        grant(host, label, f"{label}.local", f"{label}.home.arpa")
+    text = MIXED.format(proxy=proxy, domain="home.arpa")
+    assert apply(text, Exit.ATTENTION) <= 2
+    assert fetch_echo(host, f"a-{proxy}.home.arpa")
+    assert host.visit(f"https://a-{proxy}.local")[0] == 0
+
+    text = text.partition("[sites.b-")[0]
+    assert apply(f'{text}host-header = "localhost"', Exit.OK, "--prune") <= 2
+    assert not host.has(FILES[proxy].format(f"b-{proxy}"))
+    assert fetch_echo(host, f"a-{proxy}.home.arpa")["host"] == "localhost"
+    host.run(f"systemctl restart {proxy}")
+    require_old_site(host)
+
+
 @both_proxies
 def test_refusal_dry_run_and_no_change_nothing(host, proxy):
     line = f"certmesh cert add plan --backend 3000 --allow everyone --for {proxy}"

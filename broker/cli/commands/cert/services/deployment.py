@@ -106,7 +106,13 @@ def deploy(
     is_deployed = status is not None and (
         status.report.verdict in {"served", "installed"} or status.report.is_backend_down
     )
-    if not is_deployed or config != before.config or request.reset_crl_test:
+    is_due = not is_deployed or config != before.config or bool(request.reset_crl_test)
+    if change.site and removed and service_names.is_ready_to_drop(removed, service.read_status()):
+        # The site was just checked, and a probe would fail for the names that it has lost.
+        status = yield from node_requests.submit(ctx, service, config, request, released=removed)
+        is_due = service.read_config() != config
+        removed = ()
+    if is_due:
         status = yield from node_requests.submit(ctx, service, config, request)
     if removed and service_names.is_ready_to_drop(removed, status):
         status = yield from node_requests.submit(ctx, service, config, request, released=removed)

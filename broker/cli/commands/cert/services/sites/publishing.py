@@ -149,7 +149,7 @@ def carry_out(ctx: CLIContext, site: Prepared) -> Task[deployment.Deployed]:
     if len(command) > TEXT_LENGTH_MAX // 2:
         command = ctx.format_command(f"cert add {config.label} ALL_ITS_OPTIONS").text
     with service.lock_for_command():
-        with _pausing_probes(service, names, command):
+        with _pausing_probes(service, names, command, loses_names=bool(change.removed)):
             unfinished = replace(config, unfinished=command)
             yield from _obtain_certificate(ctx, service, unfinished, change, plan)
             try:
@@ -248,22 +248,27 @@ def _read_names(service: ServiceFiles) -> tuple[str, ...]:
 
 
 @contextmanager
-def _pausing_probes(service: ServiceFiles, names: tuple[str, ...], command: str) -> Iterator[None]:
+def _pausing_probes(
+    service: ServiceFiles, names: tuple[str, ...], command: str, *, loses_names: bool = False
+) -> Iterator[None]:
     """Keep the node from reporting a name that the certificate has gained ahead of the site.
 
-    The node also leaves the reload for that certificate to the site's transaction.
+    The node also leaves the reload for that certificate to the site's transaction. The probes of a
+    site that `loses_names` stay paused after a success, because its certificate still has those.
     """
     before = service.read_config()
     leaf = service.read_leaf()
     if before is None or leaf is None or set(names) <= set(leaf.names):
         yield
         return
+    stays_paused = False
     try:
         paused = replace(before, probes=(), paused_probes=before.entered.probes, unfinished=command)
         service.save(paused, replace(service.read_request(), defers_reload=True))
         yield
+        stays_paused = loses_names
     finally:
-        if after := service.read_config():
+        if not stays_paused and (after := service.read_config()):
             after = replace(after, probes=before.probes, paused_probes=before.paused_probes)
             request = replace(service.read_request(), defers_reload=False)
             service.save(replace(after, unfinished=before.unfinished), request)
