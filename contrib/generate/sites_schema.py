@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from broker.cli.commands.cert.services.declared import keys, reading
-from broker.cli.commands.cert.services.declared.entry import Kind
+from broker.cli.commands.cert.services.steps.entry import Kind
 from broker.wire.certificates.deployments import DEPLOYMENTS_MAX
 from broker.wire.hostname import LABEL
 

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from broker.cli.commands.cert.services import lockstep
 from broker.cli.commands.cert.services.certs import ServiceFiles
-from broker.cli.commands.cert.services.steps import lockstep
-from broker.cli.commands.cert.services.steps.lockstep import Stage, Task
+from broker.cli.commands.cert.services.lockstep import Stage, Task
 from broker.cli.context import CLIContext
 from broker.cli.node import local_names, supervisord_conf
 from broker.common import path_checks

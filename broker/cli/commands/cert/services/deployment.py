@@ -11,6 +11,7 @@ from broker.cli.commands.cert.services import (
     certs,
     destination,
     dns,
+    lockstep,
     node_requests,
     output,
     presets,
@@ -22,8 +23,7 @@ from broker.cli.commands.cert.services import changes as service_changes
 from broker.cli.commands.cert.services import container as service_container
 from broker.cli.commands.cert.services import names as service_names
 from broker.cli.commands.cert.services.changes import ServiceChange
-from broker.cli.commands.cert.services.steps import lockstep
-from broker.cli.commands.cert.services.steps.lockstep import Task
+from broker.cli.commands.cert.services.lockstep import Task
 from broker.cli.context import CLIContext
 from broker.cli.node.certificates import LeafSummary, read_last_deployment_result
 from broker.cli.node.privileges import run_as_root_if_started_as_root

@@ -9,7 +9,7 @@ from broker.cli.api import service_grants
 from broker.cli.commands.cert.services import node_requests
 from broker.cli.commands.cert.services.certs import ServiceFiles, build_incomplete_error
 from broker.cli.commands.cert.services.changes import ServiceChange
-from broker.cli.commands.cert.services.steps.lockstep import Task
+from broker.cli.commands.cert.services.lockstep import Task
 from broker.cli.context import CLIContext
 from broker.cli.node.certificates import filter_names_permitted_by_chain
 from broker.cli.node.privileges import run_as_root_if_started_as_root

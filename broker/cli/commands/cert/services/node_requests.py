@@ -4,11 +4,10 @@ from collections.abc import Sequence
 from contextlib import nullcontext
 from typing import NamedTuple
 
-from broker.cli.commands.cert.services import certs
+from broker.cli.commands.cert.services import certs, lockstep
 from broker.cli.commands.cert.services.certs import ServiceFiles
-from broker.cli.commands.cert.services.steps import lockstep
-from broker.cli.commands.cert.services.steps.context import StepContext
-from broker.cli.commands.cert.services.steps.lockstep import Stage, Task
+from broker.cli.commands.cert.services.lockstep import Stage, Task
+from broker.cli.commands.cert.services.step_context import StepContext
 from broker.cli.context import CLIContext
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.common import path_checks

@@ -5,11 +5,9 @@ from typing import Any, NamedTuple
 import click
 
 from broker.cli.api import service_grants, site_list
-from broker.cli.commands.cert.services import destination, protected_sites
+from broker.cli.commands.cert.services import destination, lockstep, ownership, protected_sites
 from broker.cli.commands.cert.services.certs import ServiceFiles, list_protected_sites
-from broker.cli.commands.cert.services.declared import ownership
-from broker.cli.commands.cert.services.steps import lockstep
-from broker.cli.commands.cert.services.steps.lockstep import Task
+from broker.cli.commands.cert.services.lockstep import Task
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.revocation import enforcement

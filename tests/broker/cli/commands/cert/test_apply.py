@@ -7,11 +7,11 @@ import click
 import pytest
 
 from broker.cli.commands.cert.services.declared import command, dns_advice, lists
-from broker.cli.commands.cert.services.declared.entry import Kind
+from broker.cli.commands.cert.services.step_context import Advice
 from broker.cli.commands.cert.services.steps import execution, planning
+from broker.cli.commands.cert.services.steps.entry import Kind
 from broker.cli.commands.cert.services.steps.records import (
     Action,
-    Advice,
     OptionChange,
     Outcome,
     Plan,

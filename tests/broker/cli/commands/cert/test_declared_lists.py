@@ -4,7 +4,7 @@ import pytest
 
 from broker.cli.api.client import APIClient
 from broker.cli.commands.cert.services.declared import lists
-from broker.cli.commands.cert.services.declared.entry import Entry, Kind
+from broker.cli.commands.cert.services.steps.entry import Entry, Kind
 from broker.common import errors
 from broker.wire.people import sites
 from tests.support.mesh.site_lists import add_site, disallow, end_person, list_sites, make_device

@@ -2,8 +2,8 @@
 
 import pytest
 
-from broker.cli.commands.cert.services.steps import lockstep
-from broker.cli.commands.cert.services.steps.lockstep import Stage
+from broker.cli.commands.cert.services import lockstep
+from broker.cli.commands.cert.services.lockstep import Stage
 from broker.common.errors import ConflictError
 from broker.common.runtime import memo
 

@@ -13,7 +13,7 @@ import pytest
 
 from broker.cli.commands.cert.services import add
 from broker.cli.commands.cert.services.declared import keys, permissions, reading
-from broker.cli.commands.cert.services.declared.entry import Kind
+from broker.cli.commands.cert.services.steps.entry import Kind
 from broker.cli.user_files import OSUser
 from broker.common.deploy.options import OPTIONS
 from broker.common.errors import FileRejectedError

@@ -6,8 +6,8 @@ from msgspec.structs import replace
 from broker.cli.api import service_grants
 from broker.cli.commands.cert.services import certs, destination
 from broker.cli.commands.cert.services.certs import ServiceFiles
-from broker.cli.commands.cert.services.declared.entry import Entry, Kind
 from broker.cli.commands.cert.services.steps import entries, execution, planning
+from broker.cli.commands.cert.services.steps.entry import Entry, Kind
 from broker.cli.commands.cert.services.steps.records import Action, OptionChange, State
 from broker.cli.context import CLIContext
 from broker.common.errors import ApprovalPendingError

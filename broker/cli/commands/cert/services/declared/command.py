@@ -6,18 +6,12 @@ from pathlib import Path
 import click
 from msgspec.structs import replace
 
+from broker.cli.commands.cert.services import ownership
 from broker.cli.commands.cert.services.certs import ServiceFiles
-from broker.cli.commands.cert.services.declared import (
-    dns_advice,
-    lists,
-    ownership,
-    plan,
-    reading,
-    report,
-)
-from broker.cli.commands.cert.services.declared.entry import Entry
+from broker.cli.commands.cert.services.declared import dns_advice, lists, plan, reading, report
 from broker.cli.commands.cert.services.declared.plan import Proposal
 from broker.cli.commands.cert.services.steps import execution, planning
+from broker.cli.commands.cert.services.steps.entry import Entry
 from broker.cli.commands.cert.services.steps.records import Action, Outcome, Refusal, State, Step
 from broker.cli.context import CLIContext
 from broker.cli.node.privileges import run_as_root_if_started_as_root

@@ -11,9 +11,9 @@ import click
 
 from broker.cli.commands.cert.services import add, description
 from broker.cli.commands.cert.services.declared import faults
-from broker.cli.commands.cert.services.declared.entry import Kind
 from broker.cli.commands.cert.services.guard import command as guard
 from broker.cli.commands.cert.services.sites import options as site_options
+from broker.cli.commands.cert.services.steps.entry import Kind
 from broker.cli.user_files import expand_user_path
 from broker.common.deploy.backend import PIN_PREFIX
 from broker.common.deploy.options import BACKEND, HTTPS_BACKEND, NOBODY, OPTIONS

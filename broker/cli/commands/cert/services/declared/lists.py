@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 
 from broker.cli.api import site_list
 from broker.cli.api.client import APIClient
-from broker.cli.commands.cert.services.declared.entry import Entry, Kind
+from broker.cli.commands.cert.services.steps.entry import Entry, Kind
 from broker.common.deploy.options import NOBODY
 from broker.common.errors import ConflictError, MeshError, NotFoundError, UnavailableError
 from broker.common.sentences import Command, Sentence, Wording

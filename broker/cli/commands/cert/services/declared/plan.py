@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 
 from broker.cli.commands.cert.services.declared import lists
-from broker.cli.commands.cert.services.declared.entry import Entry, Kind
+from broker.cli.commands.cert.services.steps.entry import Entry, Kind
 from broker.cli.commands.cert.services.steps.records import Action, OptionChange, Step
 from broker.common.display.formatting import format_count
 from broker.common.text import abbreviate_list

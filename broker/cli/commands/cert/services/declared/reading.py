@@ -9,10 +9,10 @@ import click
 
 from broker.cli.commands.cert.services import certs, description, source
 from broker.cli.commands.cert.services.declared import faults, keys, permissions, statements
-from broker.cli.commands.cert.services.declared.entry import Entry, Kind
 from broker.cli.commands.cert.services.declared.faults import Fault
 from broker.cli.commands.cert.services.declared.statements import Node
 from broker.cli.commands.cert.services.sites import options as site_options
+from broker.cli.commands.cert.services.steps.entry import Entry, Kind
 from broker.cli.context import CLIContext
 from broker.common.deploy.options import HTTPS_BACKEND, NOBODY, OPTIONS
 from broker.common.deploy.service import ServiceDescription

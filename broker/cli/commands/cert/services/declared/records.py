@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from broker.cli.commands.cert.services import presets, saved_options
 from broker.cli.commands.cert.services.certs import ServiceFiles
 from broker.cli.commands.cert.services.declared import keys
-from broker.cli.commands.cert.services.declared.entry import Kind
+from broker.cli.commands.cert.services.steps.entry import Kind
 from broker.cli.context import CLIContext
 from broker.cli.node.confirm_mesh_destruction import load_own_membership
 from broker.cli.probe_option import NO_PROBE

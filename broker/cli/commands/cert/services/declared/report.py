@@ -5,9 +5,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from broker.cli.commands.cert.services.declared import lists, plan, result
-from broker.cli.commands.cert.services.declared.entry import Kind
 from broker.cli.commands.cert.services.declared.plan import Proposal
-from broker.cli.commands.cert.services.steps.records import Action, Advice, Outcome, State, Step
+from broker.cli.commands.cert.services.step_context import Advice
+from broker.cli.commands.cert.services.steps.entry import Kind
+from broker.cli.commands.cert.services.steps.records import Action, Outcome, State, Step
 from broker.cli.context import CLIContext
 from broker.cli.terminal.json_output import to_json_value
 from broker.common import sentences

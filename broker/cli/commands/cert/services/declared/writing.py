@@ -5,8 +5,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from broker.cli.commands.cert.services.declared import keys
-from broker.cli.commands.cert.services.declared.entry import Kind
 from broker.cli.commands.cert.services.declared.records import Table
+from broker.cli.commands.cert.services.steps.entry import Kind
 from broker.common.text import replace_unprintable
 
 _HEADER = "Apply this file with: sudo certmesh cert apply FILE"

@@ -9,12 +9,12 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from broker.cli.commands.cert.services import node_requests
+from broker.cli.commands.cert.services import lockstep, node_requests, ownership
 from broker.cli.commands.cert.services.certs import ServiceFiles
 from broker.cli.commands.cert.services.changes import SiteResult
-from broker.cli.commands.cert.services.declared import ownership
 from broker.cli.commands.cert.services.guard import planning, result, tls_end
 from broker.cli.commands.cert.services.guard.result import Findings
+from broker.cli.commands.cert.services.lockstep import Task
 from broker.cli.commands.cert.services.sites import (
     backend_lookup,
     guard,
@@ -26,8 +26,6 @@ from broker.cli.commands.cert.services.sites import (
     transaction,
 )
 from broker.cli.commands.cert.services.sites.planning import Plan, load_configuration
-from broker.cli.commands.cert.services.steps import lockstep
-from broker.cli.commands.cert.services.steps.lockstep import Task
 from broker.cli.context import CLIContext
 from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.common.clock import wall_clock_s

@@ -5,8 +5,8 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from broker.cli.api import site_list
+from broker.cli.commands.cert.services.lockstep import Task
 from broker.cli.commands.cert.services.sites import defaults, planning, shared, transaction
-from broker.cli.commands.cert.services.steps.lockstep import Task
 from broker.cli.context import CLIContext
 from broker.common.errors import ConflictError
 from broker.common.proxy import process, site_records

@@ -14,9 +14,10 @@ import click
 from msgspec.structs import replace
 
 from broker.cli.api import service_grants
-from broker.cli.commands.cert.services import changes, deployment
+from broker.cli.commands.cert.services import changes, deployment, lockstep
 from broker.cli.commands.cert.services.certs import ServiceFiles
 from broker.cli.commands.cert.services.changes import ServiceChange, SiteResult
+from broker.cli.commands.cert.services.lockstep import Task
 from broker.cli.commands.cert.services.sites import (
     audience,
     guard,
@@ -29,8 +30,6 @@ from broker.cli.commands.cert.services.sites import (
     stale_addresses,
     transaction,
 )
-from broker.cli.commands.cert.services.steps import lockstep
-from broker.cli.commands.cert.services.steps.lockstep import Task
 from broker.cli.context import CLIContext
 from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.terminal import interrupts

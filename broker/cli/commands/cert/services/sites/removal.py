@@ -5,6 +5,8 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from broker.cli.commands.cert.services import lockstep
+from broker.cli.commands.cert.services.lockstep import Task
 from broker.cli.commands.cert.services.sites import (
     defaults,
     messages,
@@ -12,8 +14,6 @@ from broker.cli.commands.cert.services.sites import (
     shared,
     transaction,
 )
-from broker.cli.commands.cert.services.steps import lockstep
-from broker.cli.commands.cert.services.steps.lockstep import Task
 from broker.cli.context import CLIContext
 from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.common.errors import ConflictError

@@ -3,10 +3,9 @@
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
-from broker.cli.commands.cert.services import protected_sites
+from broker.cli.commands.cert.services import lockstep, protected_sites
+from broker.cli.commands.cert.services.lockstep import Failure, Stage, Task
 from broker.cli.commands.cert.services.sites import transaction
-from broker.cli.commands.cert.services.steps import lockstep
-from broker.cli.commands.cert.services.steps.lockstep import Failure, Stage, Task
 from broker.cli.context import CLIContext
 from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.service import site_units

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 from broker.cli.commands.cert.services import add, description, kept_command, saved_options
 from broker.cli.commands.cert.services.certs import ServiceFiles
 from broker.cli.commands.cert.services.changes import ServiceChange
-from broker.cli.commands.cert.services.declared.entry import Entry, Kind
 from broker.cli.commands.cert.services.sites import audience, backend_lookup
+from broker.cli.commands.cert.services.steps.entry import Entry, Kind
 from broker.cli.context import CLIContext
 from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.common.deploy.options import NOBODY

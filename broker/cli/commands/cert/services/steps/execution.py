@@ -5,14 +5,13 @@ from collections.abc import Sequence
 
 import click
 
-from broker.cli.commands.cert.services import deployment, names, remove
+from broker.cli.commands.cert.services import deployment, lockstep, names, remove
 from broker.cli.commands.cert.services.certs import ServiceFiles
 from broker.cli.commands.cert.services.changes import ServiceChange
 from broker.cli.commands.cert.services.guard import guarding, result
+from broker.cli.commands.cert.services.lockstep import Task
 from broker.cli.commands.cert.services.sites import defaults, publishing
-from broker.cli.commands.cert.services.steps import lockstep
-from broker.cli.commands.cert.services.steps.context import StepContext
-from broker.cli.commands.cert.services.steps.lockstep import Task
+from broker.cli.commands.cert.services.step_context import StepContext
 from broker.cli.commands.cert.services.steps.records import Outcome, State, Step
 from broker.cli.context import CLIContext
 from broker.cli.terminal import interrupts

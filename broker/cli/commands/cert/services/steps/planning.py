@@ -6,22 +6,16 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from broker.cli.commands.cert.services import remove
+from broker.cli.commands.cert.services import lockstep, remove
 from broker.cli.commands.cert.services.certs import ServiceFiles
 from broker.cli.commands.cert.services.changes import ServiceChange
-from broker.cli.commands.cert.services.declared.entry import Entry, Kind
 from broker.cli.commands.cert.services.guard import guarding
+from broker.cli.commands.cert.services.lockstep import Task
 from broker.cli.commands.cert.services.sites import guard, messages, options, publishing
 from broker.cli.commands.cert.services.sites import planning as site_planning
-from broker.cli.commands.cert.services.steps import (
-    clashes,
-    differences,
-    entries,
-    execution,
-    lockstep,
-)
-from broker.cli.commands.cert.services.steps.context import StepContext
-from broker.cli.commands.cert.services.steps.lockstep import Task
+from broker.cli.commands.cert.services.step_context import StepContext
+from broker.cli.commands.cert.services.steps import clashes, differences, entries, execution
+from broker.cli.commands.cert.services.steps.entry import Entry, Kind
 from broker.cli.commands.cert.services.steps.records import Action, Outcome, Plan, Refusal, Step
 from broker.cli.context import CLIContext
 from broker.cli.node.privileges import run_as_root_if_started_as_root

@@ -5,10 +5,10 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import NamedTuple
 
-from broker.cli.commands.cert.services.declared.entry import Kind
-from broker.cli.commands.cert.services.steps.lockstep import Task
+from broker.cli.commands.cert.services.lockstep import Task
+from broker.cli.commands.cert.services.step_context import Advice
+from broker.cli.commands.cert.services.steps.entry import Kind
 from broker.common.errors import MeshError
-from broker.common.sentences import Wording
 
 
 class Action(StrEnum):
@@ -24,14 +24,6 @@ class State(StrEnum):
     """For an approval. The service keeps what it has, and a later run finishes it."""
     ATTENTION = "attention"
     FAILED = "failed"
-
-
-class Advice(NamedTuple):
-    """A note, or with a `ProblemCode` a warning, and any `lines` of configuration to go below."""
-
-    text: Wording
-    code: str = ""
-    lines: str = ""
 
 
 class OptionChange(NamedTuple):

@@ -1,13 +1,20 @@
 """The context of one service among many, which neither prints nor asks."""
 
 from dataclasses import dataclass, field
-from typing import override
+from typing import NamedTuple, override
 
-from broker.cli.commands.cert.services.steps.records import Advice
 from broker.cli.context import CLIContext
 from broker.cli.terminal.output import Screen
-from broker.common.sentences import Draft, Sentence
+from broker.common.sentences import Draft, Sentence, Wording
 from broker.common.settings.sections import Settings
+
+
+class Advice(NamedTuple):
+    """A note, or with a `ProblemCode` a warning, and any `lines` of configuration to go below."""
+
+    text: Wording
+    code: str = ""
+    lines: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,8 +55,7 @@ class StepContext(CLIContext):
     def screen(self) -> Screen:
         return self._recorder
 
-    @property
-    @override
+    @property  # type: ignore[explicit-override]
     def settings(self) -> Settings:
         return self._command.settings
 
