@@ -27,6 +27,8 @@ STORED = (
 NOT_FOR_THE_READERS_SHELL = (
     # Files, pages and output for a package's scripts
     "broker/cli/commands/bugreport/",
+    "broker/cli/commands/cert/services/declared/records.py",
+    "broker/cli/commands/cert/services/declared/writing.py",
     "broker/common/proxy/templates.py",
     "broker/cli/commands/init/recovery_kit.py",
     "broker/cli/demo/",
