@@ -123,7 +123,7 @@ def test_site_that_the_proxy_refuses_leaves_every_site_as_it_was(host, proxy):
     host.site.write(f"/etc/{proxy}/certmesh.d/typo.d/own.conf", "nonsense on;")
     write(host, {"kept": OPEN | {"backend": 3001}, "good": OPEN, "typo": OPEN})
     before = (host.site.shell(STATE), count_reloads(host))
-    host.run(APPLY, Exit.CONFLICT)
+    host.run(APPLY, Exit.FAILED)
     assert (host.site.shell(STATE), count_reloads(host)) == before
     require_sites(host, {"kept": OPEN})
 

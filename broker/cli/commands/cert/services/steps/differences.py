@@ -23,7 +23,7 @@ def list_options(
     ctx: CLIContext, before: ServiceDescription, after: ServiceDescription
 ) -> tuple[OptionChange, ...]:
     """`before` has root's record of the destination."""
-    if before.user == _choose_recorded_user(ctx, after):
+    if before.user == _with_recorded_user(ctx, after).user:
         before = replace(before, user=after.user)
     old, new = (changes.format_options(config, ()) for config in (before, after))
     return tuple(
@@ -51,23 +51,28 @@ def iter_service_repairs(
     previous = service.read_config()
     if previous and previous.unfinished:
         yield UNFINISHED
-    elif previous != config or not _is_recorded(ctx, config):
+    elif not (previous and _is_same(ctx, previous, config) and _is_recorded(ctx, config)):
         yield "sets it up again"
     elif service.read_status().is_paused or _lacks_files(config):
         yield "deploys it again"
+
+
+def _is_same(ctx: CLIContext, before: ServiceDescription, after: ServiceDescription) -> bool:
+    """An export spells out the owner that `cert add` has implied."""
+    return _with_recorded_user(ctx, before) == _with_recorded_user(ctx, after)
 
 
 def _is_recorded(ctx: CLIContext, config: ServiceDescription) -> bool:
     recorded = saved_options.read_from_root(ctx, config)
     if not config.helper:
         return recorded is None
-    return recorded == replace(config, user=_choose_recorded_user(ctx, config))
+    return recorded == _with_recorded_user(ctx, config)
 
 
-def _choose_recorded_user(ctx: CLIContext, config: ServiceDescription) -> str:
+def _with_recorded_user(ctx: CLIContext, config: ServiceDescription) -> ServiceDescription:
     if config.helper and config.place and not config.user:
-        return get_hook_user_name(ctx.settings) or "root"
-    return config.user
+        return replace(config, user=get_hook_user_name(ctx.settings) or "root")
+    return config
 
 
 def _lacks_files(config: ServiceDescription) -> bool:
