@@ -5,6 +5,7 @@ here goes into the service's status file, which `certmesh cert` and the node's r
 """
 
 import contextlib
+import weakref
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -112,8 +113,8 @@ class ServiceRenewer:
         self._before_renewal: DeploymentRecord | None = None
         self._is_early = False
         self.held_until_ms = self._next_early_ms = 0
-        self._hooks.is_reload_deferred = self._is_reload_deferred
-        self._hooks.is_served = self._is_served
+        self._hooks.is_reload_deferred = _refer_weakly(self._is_reload_deferred)
+        self._hooks.is_served = _refer_weakly(self._is_served)
 
     @property
     def is_staged(self) -> bool:
@@ -612,3 +613,9 @@ class ServiceRenewer:
             yield reports.Fault(
                 state, "issue", error.detail, approval_hint=approval_hint, hint=error.hint
             )
+
+
+def _refer_weakly(method: Callable[[], bool]) -> Callable[[], bool]:
+    """Avoid a cycle, in which a replaced service would keep its share of a port's budget."""
+    reference = weakref.WeakMethod(method)
+    return lambda: bool((bound := reference()) and bound())
