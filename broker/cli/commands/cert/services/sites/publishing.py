@@ -6,7 +6,7 @@ and its probe once the site has passed its checks.
 """
 
 import os
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from typing import NamedTuple
 
@@ -115,8 +115,12 @@ def prepare(
     exposed: set[str],
     *,
     may_undo: bool,
+    ending: Collection[str] = (),
 ) -> Prepared | MissingSetup:
-    """Plan a site. This changes nothing, except that it `may_undo` what a killed command left."""
+    """Plan a site. This changes nothing, except that it `may_undo` what a killed command left.
+
+    `ending` are the services that the same run removes.
+    """
     names, remark = _choose_names(ctx, service, config, change)
     networks = options.list_admitted(ctx, service.host, config.networks)
     is_ca_given = "--backend-ca" in changes.list_given_options()
@@ -131,7 +135,7 @@ def prepare(
         check = guard.choose_address(ctx, current.proxy, config) if config.has_list else ""
         admission = planning.Admission(networks, check, change.ends_list, is_ca_given)
         plan = planning.build(ctx, current, config, names, admission)
-        review.require_closed(ctx, plan, change, exposed)
+        review.require_closed(ctx, plan, change, exposed, ending)
     if not config.source:
         leaf = service.read_leaf()
         missing = (name for name in names if leaf is None or name not in leaf.names)

@@ -4,6 +4,8 @@ A command that only tightens a site is never refused, and neither is `--allow no
 recovery closes one. Those guard the site, and say what is still open. Call this as root.
 """
 
+from collections.abc import Collection
+
 from msgspec.structs import replace
 
 from broker.cli.commands.cert.services.changes import ServiceChange, SiteResult
@@ -20,8 +22,18 @@ from broker.common.sentences import with_sudo
 from broker.wire.revocation.site_findings import OPENINGS
 
 
-def require_closed(ctx: CLIContext, plan: Plan, change: ServiceChange, exposed: set[str]) -> None:
-    """`exposed` are the services whose applications may have other ways in."""
+def require_closed(
+    ctx: CLIContext,
+    plan: Plan,
+    change: ServiceChange,
+    exposed: set[str],
+    ending: Collection[str] = (),
+) -> None:
+    """`exposed` are the services whose applications may have other ways in.
+
+    This run removes those in `ending`. Their sites do not count against a guarded successor, but
+    their lists do against an open one, because only a separate question opens an application.
+    """
     old = plan.old
     new = plan.new
     proxy = plan.current.proxy
@@ -30,8 +42,9 @@ def require_closed(ctx: CLIContext, plan: Plan, change: ServiceChange, exposed: 
     if NOBODY in change.allowed or not (is_new_route or is_opened):
         return
     survey = shared.survey(plan.current)
+    gone = _list_ending_sites(ctx, ending)
     if new.check and new.label not in exposed:
-        replaced = old.names if old.text else ()
+        replaced = {name for site in (old, *gone) if site.text for name in site.names}
         ways = ways_around.iter_to_application(survey, new.label, proxy, new.backend, replaced)
         for way in ways:
             raise ConflictError(
@@ -40,7 +53,15 @@ def require_closed(ctx: CLIContext, plan: Plan, change: ServiceChange, exposed: 
                 "firewall closes it, add --backend-exposed",
             )
     guarded = ways_around.list_guarded(survey, proxy, new.backend)
+    if new.check:
+        guarded -= {site.label for site in gone}
     for other in sorted(guarded - {new.label} - exposed):
+        if other in ending and not new.check:
+            remove = with_sudo(ctx.format_command(f"cert remove {other}"))
+            raise ConflictError(
+                f"this site would open {new.backend}, which {other} guards, to everyone",
+                hint=t"give it a list, or first run: {remove}",
+            )
         accept = with_sudo(ctx.format_command(f"cert edit {other} --backend-exposed"))
         raise ConflictError(
             f"{new.backend} is the application of {other}, whose list this site would avoid; "
@@ -48,6 +69,12 @@ def require_closed(ctx: CLIContext, plan: Plan, change: ServiceChange, exposed: 
             hint=t"to give {other} another name, use cert edit {other} --add-name NAME; to have "
             t"both sites, first run {accept}",
         )
+
+
+def _list_ending_sites(ctx: CLIContext, ending: Collection[str]) -> list[site_records.SiteRecord]:
+    """The user's own site outlasts its guard, and an edited file its service."""
+    records = filter(None, (site_records.read_own(ctx.home, label) for label in ending))
+    return [record for record in records if not (record.is_kept or record.is_edited())]
 
 
 def add_findings(

@@ -3,6 +3,7 @@
 import os
 from collections.abc import Iterator, Sequence
 
+from broker.cli.commands.cert.services.certs import ServiceFiles
 from broker.cli.commands.cert.services.sites import shared
 from broker.cli.commands.cert.services.sites.planning import Plan
 from broker.cli.commands.cert.services.steps.records import Action, Refusal, Step
@@ -113,7 +114,9 @@ def require_names_free(ctx: CLIContext, label: str, names: Sequence[str], ending
     for other in sorted(ending):
         record = site_records.read_own(ctx.home, other)
         if record and not record.is_kept and (taken := set(names) & set(record.names)):
-            remove = with_sudo(ctx.format_command(f"cert remove {other} --revoke"))
+            config = ServiceFiles.open(ctx, ctx.create_api_client(), other).read_config()
+            revoke = "" if config and config.source else " --revoke"  # only its issuer could
+            remove = with_sudo(ctx.format_command(f"cert remove {other}{revoke}"))
             raise ConflictError(
                 f"{min(taken)} belongs to {other}, and cannot pass to {label} in one run",
                 hint=t"keep the label {other}, or first run: {remove}",
