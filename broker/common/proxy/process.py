@@ -28,6 +28,8 @@ from broker.common.runtime import memo
 KINDS = ("nginx", "caddy")
 """The proxies for which certmesh writes whole sites."""
 ALL_KINDS = (*KINDS, "traefik")
+_LOG_PREFIX = re.compile(r"^\d{4}/\d\d/\d\d [\d:]{8} (\[\w+\] )\d+#\d+: ")
+"""The time and the process, with which nginx makes one error look like many."""
 TIMEOUT_S = 60
 THREADS = 8
 REASON_LENGTH_MAX = 400
@@ -170,6 +172,7 @@ def _run(command: Sequence[str], **options: Any) -> str:
         return done.stdout
     lines = (done.stderr + done.stdout).strip().splitlines() or [f"status {done.returncode}"]
     reason = next((line for line in lines if "[emerg]" in line), lines[-1])
+    reason = _LOG_PREFIX.sub(r"\1", reason)
     raise ProxyError(reason[:REASON_LENGTH_MAX])
 
 
