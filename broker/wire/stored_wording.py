@@ -6,8 +6,9 @@ already have it. New code passes a code or a field, and comes here only if that 
 """
 
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
+from broker.common import sentences
 from broker.common.sentences import THIS_HOST, CommandSpan, Sentence
 
 # Errors and hints
@@ -36,6 +37,67 @@ def quotes_name(refusal: str, name: str) -> bool:
 def includes(stored: str, part: str) -> bool:
     """Return whether a stored or older message already says `part`."""
     return part in stored
+
+
+# Advice for one command, as `cert apply` repeats it for a file
+
+_REFUSAL_PHRASES = (
+    r"(?:;|, so) nothing was changed|; correct that, and repeat this command$"
+    r"|(?:,? and|; then) repeat this command(?=$|[;:])"
+)
+_EDIT = (
+    r"(?:\b(?:run|use):? )?(?:sudo )?certmesh (?:--home \S+ )?cert edit (?P<label>\S+) "
+    r"--(?P<name>[a-z\d-]+)(?: (?P<quote>'?)(?P<value>[^\s',;]+)(?P=quote))?(?=$|[,;])"
+)
+_GIVEN_TO_EDIT = r"give --(?P<name>[a-z-]+) to cert edit (?P<label>[\w.-]+)(?P<value>)"
+_OPTION = (
+    r"(?P<command>\b(?:cert (?:add|edit|guard)|certmesh|systemctl|docker|podman) [^,;]*)"
+    r"|(?<!\S)--(?P<name>[a-z\d-]+)"
+    r"(?: (?P<value>(?:[A-Z\d\[/]|[a-z\d.-]+:\S)[^\s,;]*|(?:none|everyone|nginx|caddy)\b))?"
+)
+
+
+def strip_refusal_phrases(text: Sentence) -> Sentence:
+    """Remove what a refusal with many causes says once: nothing has changed, and to try again."""
+    return _substitute(text, _REFUSAL_PHRASES, lambda _: "")
+
+
+def replace_edits(text: Sentence, describe: Callable[[str, str, str], str]) -> Sentence:
+    """Replace each `cert edit LABEL --NAME VALUE`, unless `describe` returns "" for those three."""
+    for pattern in (_EDIT, _GIVEN_TO_EDIT):
+        text = _substitute(
+            text, pattern, lambda m: describe(m["label"], m["name"], m["value"] or "") or None
+        )
+    return text
+
+
+def replace_options(text: Sentence, describe: Callable[[str, str], str]) -> Sentence:
+    """Replace each `--NAME VALUE` outside a command, unless `describe` returns "" for those two."""
+
+    def replace(match: re.Match[str]) -> str | None:
+        if match["command"] or any(c.start <= match.start() < c.end for c in text.commands):
+            return None
+        return describe(match["name"], match["value"] or "") or None
+
+    return _substitute(text, _OPTION, replace)
+
+
+def _substitute(
+    text: Sentence, pattern: str, replace: Callable[[re.Match[str]], str | None]
+) -> Sentence:
+    """Keep the marks of all other commands. A match stays if `replace` returns None."""
+    parts = []
+    position = 0
+    for match in re.finditer(pattern, text.text):
+        if (replacement := replace(match)) is not None:
+            parts += [_slice(text, position, match.start()), Sentence(replacement)]
+            position = match.end()
+    return sentences.join("", (*parts, _slice(text, position, len(text))))
+
+
+def _slice(text: Sentence, start: int, end: int) -> Sentence:
+    spans = (c._replace(start=c.start - start, end=c.end - start) for c in text.commands)
+    return Sentence(text.text[start:end], spans)
 
 
 # Commands in a text that is stored, or that comes from release 0.6.0 or earlier

@@ -1,4 +1,4 @@
-"""Root's records of the services that a file has created, which are all that `--prune` removes.
+"""Root's records of the services that files have had. `--prune` removes those that one created.
 
 A record is written before its service, so that a kill loses none, and ends with that service.
 """
@@ -7,43 +7,70 @@ import os
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from broker.cli.commands.cert.services.certs import ServiceFiles
 from broker.cli.node.privileges import run_as_root_if_started_as_root
+from broker.common import path_checks
 from broker.common.errors import MalformedMessageError, StorageError
 from broker.common.proxy import site_records
 from broker.wire.json_files import decode_json
 
 
 class _Record(msgspec.Struct, frozen=True):
-    """The node that has the service, and the files that had it when they were last applied."""
+    """A service of the node in `home`.
+
+    Attributes:
+        files: Those that had it when they were last applied.
+        dropped: Those that had it only before that.
+        is_created: A file has created it, and not a command.
+    """
 
     home: str
     files: tuple[str, ...]
+    dropped: tuple[str, ...] = ()
+    is_created: bool = True
 
 
-def list_prunable(home: Path, file: Path, declared: Collection[str]) -> list[str]:
-    """Return the services that `file` has dropped, and that no other file has."""
+class Dropped(NamedTuple):
+    """A service that a file had and now lacks, and the `other_files` that have it."""
+
+    label: str
+    is_created: bool
+    other_files: list[str]
+
+    @property
+    def is_prunable(self) -> bool:
+        return self.is_created and not self.other_files
+
+
+def list_dropped(home: Path, file: Path, declared: Collection[str]) -> list[Dropped]:
     with run_as_root_if_started_as_root():
         return [
-            label
-            for label, record in _iter_records(home)
-            if label not in declared and _has(record, file) and not _list_others(record, file)
+            Dropped(label, found.is_created, _list_others(found.files, file))
+            for label, found in _iter_records(home)
+            if label not in declared and _has_had(found, file)
         ]
 
 
 def record(home: Path, file: Path, declared: Collection[str], new: Collection[str]) -> None:
     """Note which services `file` has now, and that it is about to create those in `new`."""
+    created = _Record(str(home), ())
     try:
         with run_as_root_if_started_as_root():
             before = dict(_iter_records(home))
-            for label, old in (before | dict.fromkeys(new, _Record(str(home), ()))).items():
-                others = _list_others(old, file)
-                files = sorted((*others, str(file))) if label in declared else others
-                updated = _Record(old.home, tuple(files))
-                if files and updated != before.get(label):
+            unrecorded = dict.fromkeys(declared, replace(created, is_created=False))
+            for label, old in (unrecorded | before | dict.fromkeys(new, created)).items():
+                if label not in declared and not _has_had(old, file):
+                    continue
+                files = _list_others(old.files, file)
+                dropped = _list_others(old.dropped, file)
+                (files if label in declared else dropped).append(str(file))
+                updated = replace(old, files=tuple(sorted(files)), dropped=tuple(sorted(dropped)))
+                if updated != before.get(label):
                     site_records.write_public_file(_locate(label), msgspec.json.encode(updated))
     except OSError as error:
         raise StorageError(
@@ -91,10 +118,17 @@ def _is_same(recorded: str, file: Path) -> bool:
     return os.path.realpath(recorded) == os.path.realpath(file)
 
 
-def _has(found: _Record, file: Path) -> bool:
-    return any(_is_same(recorded, file) for recorded in found.files)
+def _has_had(found: _Record, file: Path) -> bool:
+    return any(_is_same(recorded, file) for recorded in (*found.files, *found.dropped))
 
 
-def _list_others(found: _Record, file: Path) -> list[str]:
-    """Leave out files that are gone, so that a file that was renamed keeps its services."""
-    return [path for path in found.files if os.path.lexists(path) and not _is_same(path, file)]
+def _list_others(paths: Collection[str], file: Path) -> list[str]:
+    """Leave out files that are gone, which hold no service."""
+    return [path for path in paths if _may_exist(path) and not _is_same(path, file)]
+
+
+def _may_exist(path: str) -> bool:
+    try:
+        return path_checks.exists(Path(path))
+    except OSError:
+        return True

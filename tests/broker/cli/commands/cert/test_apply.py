@@ -24,9 +24,10 @@ from broker.cli.context import CLIContext
 from broker.cli.node import service_dns
 from broker.common.errors import ConflictError, UnavailableError
 from broker.common.host import resolver
-from broker.common.proxy import site_records
+from broker.common.proxy import obstacles, site_records
 from broker.common.runtime.exit_codes import Exit
 from broker.wire.hosts.replacement import ReplacementStep
+from broker.wire.stored_wording import read_commands
 from tests.support.mesh import site_lists
 from tests.support.services.fake_proxies import FakeHost
 
@@ -228,6 +229,83 @@ def test_service_in_two_files_stays_until_both_drop_it(apply):
     assert "notes" in list_labels()
     apply(other, "--yes --prune", name="other.toml")
     assert list_labels() == ["other", "wiki"]
+
+
+def test_deleted_copy_of_a_file_holds_no_service(apply, tmp_path):
+    apply(WIKI + NOTES)
+    apply(WIKI + NOTES, name="o.toml")
+    kept = apply(WIKI, "--yes --prune")
+    (tmp_path / "o.toml").unlink()
+    apply(WIKI, "--yes --prune")
+    assert list_labels() == ["wiki"]
+    assert all(part in kept.err for part in ("notes stays", "o.toml", "cert remove notes"))
+
+
+def test_prune_names_a_dropped_service_that_no_file_created(apply, steps):
+    apply(WIKI)
+    for label in ("notes", "unlisted"):
+        steps.host.record(label=label, home=steps.home, backend="localhost:3000", check="")
+    apply(WIKI + NOTES)
+    assert not apply(WIKI).err
+    (note,) = apply(WIKI, "--yes --prune").err.splitlines()
+    assert note.endswith("cert remove notes")
+    assert apply(WIKI, "--prune --json").body["kept"] == ["notes"]
+    assert list_labels() == ["notes", "unlisted", "wiki"]
+
+
+def test_restored_table_says_why_its_list_stays_empty(apply, real_mesh):
+    apply(WIKI + PHOTOS)
+    apply(WIKI, "--yes --prune")
+    site_lists.empty_list(real_mesh, "atlas", "photos")
+    planned = apply(WIKI + PHOTOS, "--dry-run", Exit.ATTENTION)
+    assert "for nobody, because its earlier list is empty" in planned.out
+    assert "person allow anna photos@atlas" in planned.err
+
+
+def test_change_that_many_share_is_said_once(apply):
+    text = WIKI + NOTES + WIKI.replace("wiki", "docs")
+    apply(text + PHOTOS)
+    done = apply(text.replace("3000", "3001") + PHOTOS.replace("2283", "2284"))
+    assert done.out.splitlines()[:-1] == [
+        "~ photos  backend: localhost:2283 -> localhost:2284",
+        "~ wiki, notes, docs  backend: localhost:3000 -> localhost:3001",
+    ]
+
+
+def test_refusal_says_its_closing_words_once_and_names_keys(apply, steps):
+    taken = obstacles.build_error([obstacles.describe_taken_name("nginx", "a.local", "a.local")])
+    open_port = ConflictError(
+        "it is open; nothing was changed",
+        hint="close it, and repeat this command; if it has to stay, add --backend-exposed",
+    )
+    steps.refusals = (Refusal(("wiki",), taken), Refusal(("notes",), open_port))
+    text = apply(WIKI + NOTES, status=Exit.REFUSED).err
+    assert (text.count("nothing was changed"), text.count("repeat this command")) == (1, 1)
+    assert "another name with `name`" in text
+    assert "close it; if it has to stay, add `backend-exposed = true`" in text
+
+
+@pytest.mark.parametrize(
+    ("advice", "expected"),
+    [
+        (
+            "if it has moved, run sudo certmesh cert edit wiki --backend HOST:PORT",
+            'if it has moved, set `backend = "HOST:PORT"` in [sites.wiki]',
+        ),
+        (
+            "or give --backend-exposed to cert edit wiki",
+            "or set `backend-exposed = true` in [sites.wiki]",
+        ),
+        ("close it, and use --backend 81; or not", "close it, and use `backend = 81`; or not"),
+        ("run sudo certmesh cert edit other --backend 81", "cert edit other --backend 81"),
+        ("run sudo certmesh cert edit wiki --unset allow", "cert edit wiki --unset allow"),
+        ("start it with docker run --network host", "docker run --network host"),
+    ],
+)
+def test_advice_names_the_key_of_a_service_in_the_file(apply, steps, advice, expected):
+    warning = Advice(read_commands(advice), "service.problem")
+    steps.results = {"wiki": Outcome(label="wiki", state=State.ATTENTION, advice=(warning,))}
+    assert expected in apply(WIKI, status=Exit.ATTENTION).err
 
 
 def test_renamed_file_keeps_its_services(apply, tmp_path):

@@ -10,6 +10,7 @@ from broker.cli.commands.cert.services import ownership
 from broker.cli.commands.cert.services.certs import ServiceFiles
 from broker.cli.commands.cert.services.declared import dns_advice, lists, plan, reading, report
 from broker.cli.commands.cert.services.declared.plan import Proposal
+from broker.cli.commands.cert.services.declared.wording import FileWording
 from broker.cli.commands.cert.services.steps import execution, planning
 from broker.cli.commands.cert.services.steps.entry import Entry
 from broker.cli.commands.cert.services.steps.records import Action, Outcome, Refusal, State, Step
@@ -17,9 +18,10 @@ from broker.cli.context import CLIContext
 from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.common import sentences
-from broker.common.errors import FileRejectedError, ForbiddenError
+from broker.common.errors import FileRejectedError, ForbiddenError, MeshError
 from broker.common.sentences import Sentence, Wording
 from broker.common.text import abbreviate_list
+from broker.wire import stored_wording
 
 
 @click.command(
@@ -92,7 +94,8 @@ def _propose(
             hint=t"check the file; to remove a service, run: "
             t"{ctx.format_command('cert remove SERVICE')}",
         )
-    prunable = ownership.list_prunable(ctx.home, file, {entry.label for entry in entries})
+    dropped = ownership.list_dropped(ctx.home, file, {entry.label for entry in entries})
+    prunable = [service.label for service in dropped if service.is_prunable]
     removed = prunable if prune else []
     steps, refusals = planning.plan(ctx, entries, removed, command=plan.format_arguments(file))
     if refusals:
@@ -104,10 +107,11 @@ def _propose(
     return Proposal(
         file=file,
         entries=entries,
-        steps=steps,
+        steps=tuple(map(FileWording(entries).adapt_step, steps)),
         comparison=comparison,
         syncs=comparison.plan_sync() if sync_lists else (),
         prunable=[] if prune else prunable,
+        kept=[service for service in dropped if prune and not service.is_prunable],
     )
 
 
@@ -119,7 +123,7 @@ def _read(ctx: CLIContext, host: str, file: Path) -> tuple[Sequence[Entry], list
         nonlocal comparison
         comparison = lists.compare(ctx.create_api_client(), host, entries)
         for fault in comparison.faults:
-            text = ctx.adapt_commands(report.format_error(fault)).text
+            text = ctx.adapt_commands(_format_cause(fault)).text
             places = (entry.locate("allow") for entry in entries)
             place = next(place for place in places if text.startswith(f"{place}: "))
             yield place, text.removeprefix(f"{place}: ")
@@ -132,15 +136,20 @@ def _build_refusal(
     file: Path, entries: Sequence[Entry], refusals: Sequence[Refusal]
 ) -> FileRejectedError:
     places = {entry.label: entry.locate() for entry in entries}
+    wording = FileWording(entries)
     lines: list[Wording] = [f"{file} cannot be applied, so nothing was changed:"]
     for labels, error, settings in refusals:
         place = places.get(labels[0], str(file))
         subject = abbreviate_list(labels, report.LABELS_SHOWN_MAX)
-        lines.append(Sentence(t"{place}: {subject}: {report.format_error(error)}"))
+        lines.append(Sentence(t"{place}: {subject}: {wording.adapt(_format_cause(error))}"))
         lines += (f"  {line}" for line in settings.expandtabs(4).splitlines())
     return FileRejectedError(
         sentences.join("\n  ", lines), hint="correct that, and repeat this command"
     )
+
+
+def _format_cause(error: MeshError) -> Sentence:
+    return stored_wording.strip_refusal_phrases(report.format_error(error))
 
 
 def _confirm_openings(ctx: CLIContext, proposal: Proposal) -> list[str]:
@@ -165,7 +174,8 @@ def _carry_out(
         removed = [s.label for s in steps if s.action is Action.REMOVE and _is_done(s, outcomes)]
         for label in (*new, *removed):
             ownership.forget_if_gone(ctx.home, replace(services, label=label))
-    return outcomes
+    wording = FileWording(proposal.entries)
+    return {label: wording.adapt_outcome(outcome) for label, outcome in outcomes.items()}
 
 
 def _is_done(step: Step, outcomes: dict[str, Outcome]) -> bool:

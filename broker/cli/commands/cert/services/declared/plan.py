@@ -8,6 +8,7 @@ from pathlib import Path
 import click
 
 from broker.cli.commands.cert.services.declared import lists
+from broker.cli.commands.cert.services.ownership import Dropped
 from broker.cli.commands.cert.services.steps.entry import Entry, Kind
 from broker.cli.commands.cert.services.steps.records import Action, OptionChange, Step
 from broker.common.display.formatting import format_count
@@ -15,6 +16,8 @@ from broker.common.text import abbreviate_list
 
 _SIGNS = {Action.ADD: "+", Action.CHANGE: "~", Action.REMOVE: "-"}
 _EXPLAINED_OPTIONS = {"allow", "network"}
+_OPENING = "OPENS TO EVERYONE on its networks, and ends its list"
+_SHARERS_MIN = 3
 _ANYWHERE = "every address, also on the internet"
 
 
@@ -26,6 +29,7 @@ class Proposal:
         steps: Also those of the services that match the file.
         syncs: What --sync-lists does.
         prunable: The services that only --prune would remove.
+        kept: The services that the file has dropped, and that stay in spite of --prune.
     """
 
     file: Path
@@ -34,6 +38,7 @@ class Proposal:
     comparison: lists.Comparison
     syncs: Sequence[lists.Change]
     prunable: Sequence[str]
+    kept: Sequence[Dropped] = ()
 
     @property
     def changes(self) -> list[Step]:
@@ -52,10 +57,32 @@ class Proposal:
                 return []
 
     def format_lines(self) -> list[str]:
-        rows = [(_SIGNS[step.action], step.label, self.describe(step)) for step in self.changes]
+        """Return a line for each service, and one for each change that many of them share."""
+        shared = self._find_shared()
+        rows = [
+            (_SIGNS[step.action], step.label, own)
+            for step in self.changes
+            if (own := [clause for clause in self.describe(step) if clause not in shared])
+        ]
         rows += [("~", change.label, _describe_sync(change)) for change in self.syncs]
         width = max((len(label) for _, label, _ in rows), default=0)
+        rows += [
+            ("~", labels, [clause for clause, others in shared.items() if others == labels])
+            for labels in dict.fromkeys(shared.values())
+        ]
         return [f"{sign} {label:<{width}}  {'; '.join(clauses)}" for sign, label, clauses in rows]
+
+    def _find_shared(self) -> dict[str, str]:
+        """Return the labels, as text, for each clause that many have. An opening keeps its line."""
+        sharers: dict[str, list[str]] = {}
+        for step in self.changes:
+            for clause in self.describe(step) if step.action is Action.CHANGE else ():
+                sharers.setdefault(clause, []).append(step.label)
+        return {
+            clause: ", ".join(labels)
+            for clause, labels in sharers.items()
+            if len(labels) >= _SHARERS_MIN and clause != _OPENING
+        }
 
     def format_question(self) -> str:
         """Return the question about all but the openings, or "" if there is nothing else."""
@@ -85,13 +112,19 @@ class Proposal:
             return "everyone"
         if (found := self.comparison.differences.get(step.label)) is None:
             return "those on its list"
-        return join_words(found.addable if found.is_new else found.admitted) or "nobody yet"
+        if names := found.addable if found.is_new else found.admitted:
+            return join_words(names)
+        if found.addable:
+            return "nobody, because its earlier list is empty, and `allow` fills only a new one"
+        return "nobody yet"
 
     def _iter_changes(self, step: Step) -> Iterator[str]:
         if step.is_opening:
-            yield "OPENS TO EVERYONE on its networks, and ends its list"
+            yield _OPENING
         elif step.has_list and (step.starts_list or _has_changed(step, "allow")):
-            yield f"admits only {self._describe_audience(step)}"
+            found = self.comparison.differences.get(step.label)
+            is_empty = found and not (found.addable if found.is_new else found.admitted)
+            yield f"admits {'' if is_empty else 'only '}{self._describe_audience(step)}"
         if step.gained:
             yield f"gains the {_name_all('name', step.gained)}"
         if step.lost:

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 
 from broker.cli.commands.cert.services.declared import lists, plan, result
 from broker.cli.commands.cert.services.declared.plan import Proposal
+from broker.cli.commands.cert.services.ownership import Dropped
 from broker.cli.commands.cert.services.step_context import Advice
 from broker.cli.commands.cert.services.steps.entry import Kind
 from broker.cli.commands.cert.services.steps.records import Action, Outcome, State, Step
@@ -103,12 +104,22 @@ def print_result(ctx: CLIContext, run: Run, notes: Iterable[Wording] = ()) -> in
             t"{file.name} no longer has {abbreviate_list(prunable, LABELS_SHOWN_MAX)}, which it "
             t"created; to remove what it has dropped, run: {command}"
         )
+    for service in run.proposal.kept:
+        ctx.screen.print_note(_explain_kept(ctx, service))
     document = _build_document(ctx, run)
     if ctx.json:
         ctx.screen.print_json_at_end("cert-apply", to_json_value(document))
     else:
         ctx.screen.line(_summarize(run, document))
     return document.exit_status
+
+
+def _explain_kept(ctx: CLIContext, service: Dropped) -> Sentence:
+    reason = "a command created it, and not a file"
+    if service.other_files:
+        reason = f"it was also applied from {abbreviate_list(service.other_files)}"
+    command = with_sudo(ctx.format_command(f"cert remove {service.label}"))
+    return Sentence(t"{service.label} stays, because {reason}; to remove it, run: {command}")
 
 
 def format_error(error: MeshError) -> Sentence:
@@ -198,6 +209,8 @@ def _summarize(run: Run, document: result.FileApplied) -> str:
     clauses = [f"{run.proposal.file.name}: {', '.join(parts)}"]
     if count := states.count("attention"):
         clauses.append(f"{format_count(count, 'needs', 'need')} attention")
+    if document.kept:
+        clauses.append(f"{abbreviate_list(document.kept, LABELS_SHOWN_MAX)} not pruned")
     if document.lists:
         clauses.append(format_count(len(document.lists), "list differs", "lists differ"))
     if run.dry_run and document.changed:
@@ -223,6 +236,7 @@ def _build_document(ctx: CLIContext, run: Run) -> result.FileApplied:
             for change in run.syncs
         ),
         prunable=tuple(run.proposal.prunable),
+        kept=tuple(service.label for service in run.proposal.kept),
         changed=has_changed or bool(run.synced),
         drift=len(run.completed) < len(changes) or bool(run.drifted),
         dry_run=run.dry_run,

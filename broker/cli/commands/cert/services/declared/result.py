@@ -58,8 +58,9 @@ class FileApplied(msgspec.Struct, frozen=True, kw_only=True):
     """`drift` says that the host still differs from the file.
 
     `prunable` has the services that the file has created and dropped, and that stay without
-    --prune. `synced` has what --sync-lists has done, or in a dry run would do. `lists` is null if
-    the primary did not answer.
+    --prune. `kept` has the dropped ones that stay in spite of it, because a command created them or
+    another file has them. `synced` has what --sync-lists has done, or in a dry run would do.
+    `lists` is null if the primary did not answer.
     """
 
     file: str
@@ -70,6 +71,7 @@ class FileApplied(msgspec.Struct, frozen=True, kw_only=True):
     changed: bool
     drift: bool
     dry_run: bool
+    kept: tuple[str, ...] = ()
 
     @property
     def exit_status(self) -> Exit:
