@@ -183,7 +183,7 @@ def check_user_cannot_change_program(user: str) -> None:
     groups = os.getgrouplist(user, account.pw_gid)
     for path in sorted(_list_program_paths()):
         try:
-            status = path.stat()
+            status = Path(path).stat()
         except OSError:
             continue  # its parent is in the list too
         writable = stat.S_IWOTH | (stat.S_IWGRP if status.st_gid in groups else 0)
@@ -196,13 +196,14 @@ def check_user_cannot_change_program(user: str) -> None:
             )
 
 
-def _list_program_paths() -> set[Path]:
+def _list_program_paths() -> set[str]:
     """Return the interpreter, the modules that this command has loaded, and their directories."""
     names = [os.path.realpath(sys.executable), sys.executable]
     for module in list(sys.modules.values()):
         if (spec := getattr(module, "__spec__", None)) is not None and spec.has_location:
             names += filter(None, (spec.origin, spec.cached))
-    return {path for name in names for path in (Path(name), *Path(name).parents)}
+    directories = {Path(name) for name in {name.rpartition("/")[0] or "/" for name in names}}
+    return {*names, *(str(path) for one in directories for path in (one, *one.parents))}
 
 
 def _build_write_step(file: Path, content: bytes) -> UndoableStep:

@@ -5,6 +5,8 @@ import struct
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from pathlib import Path
 
+from broker.common.runtime import memo
+
 _TABLES = (Path("/proc/self/net/tcp"), Path("/proc/self/net/tcp6"))
 _LISTEN = "0A"
 
@@ -17,6 +19,7 @@ def list_addresses(port: int, pid: int = 0) -> list[IPv4Address | IPv6Address]:
     return list_by_port(pid).get(port, [])
 
 
+@memo.remembered
 def list_by_port(pid: int = 0) -> dict[int, list[IPv4Address | IPv6Address]]:
     """Return what `list_addresses` would, for every port that has a listener."""
     found: dict[int, list[IPv4Address | IPv6Address]] = {}

@@ -71,8 +71,8 @@ class Nginx(Configuration):
         """Put as many z before a new file's name as it takes to follow the user's files."""
         longer = (file.with_name("z" * count + file.name) for count in range(EXTRA_LETTERS_MAX))
         choices = [one for one in longer if nginx_syntax.matches(pattern, str(one))]
-        paths = (Path(one) for one in self.files if nginx_syntax.matches(pattern, one))
-        last = max((str(one) for one in paths if not _OWN_FILE.match(one.name)), default="")
+        others = (one for one in self.files if not _OWN_FILE.match(one.rpartition("/")[2]))
+        last = max((one for one in others if nginx_syntax.matches(pattern, one)), default="")
         existing = (one for one in choices if path_checks.exists(one))
         return next(existing, None) or next((one for one in choices if str(one) > last), file)
 

@@ -19,6 +19,7 @@ _QUESTION = re.compile(r"[^/]/check/nginx(/|$)")
 VALUES_MAX = 1_000
 _VARIABLE = re.compile(r"\$\{?(\w+)\}?")
 _FILE = re.compile(r"^# configuration file (/.*):\n", re.MULTILINE)
+_WILDCARD = re.compile(r"[*?\[]")
 _TOKEN = re.compile(
     r"""#[^\n]*|"(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])*'|[;{}]|(?:\$\{\w+\}|\\.|[^\s;{\\])+""", re.DOTALL
 )
@@ -320,7 +321,10 @@ def _expand(files: Mapping[str, str], path: str, depth: int) -> Iterator[Stateme
         included = []
         if depth and statement.end == ";" and statement.words[:1] == ("include",):
             pattern = _make_absolute(next(iter(files)), statement.words[-1])
-            included = sorted(file for file in files if matches(pattern, file))
+            # Each site includes a directory of its own, and compiling a pattern is slow.
+            start = _WILDCARD.split(pattern, maxsplit=1)[0]
+            near = (file for file in files if file.startswith(start))
+            included = sorted(file for file in near if matches(pattern, file))
         yield statement._replace(text="") if included else statement
         for file in included:
             yield from _expand(files, file, depth - 1)
