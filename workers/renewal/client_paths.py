@@ -43,7 +43,7 @@ from broker.common.settings.probe_target import (
 from broker.common.settings.validation import is_loopback
 from broker.common.units import Millis
 from broker.wire.json_files import decode_json
-from workers.renewal import port_budget
+from workers.renewal import port_budget, site_names
 from workers.renewal.outcomes import ProbeResult, describe_served_certificate_mismatch
 from workers.renewal.probe import TLSPortProber
 
@@ -95,6 +95,7 @@ class ClientPaths:
         self._wildcards_file = directory / WILDCARDS_FILE
         self._prober = prober
         self._target = target
+        self._config = config
         self._budget = port_budget.PortBudgetShare(target, config)
         self._listeners = _Listeners()
         self._paths: deque[tuple[str, ProbeResult]] = deque()
@@ -199,6 +200,8 @@ class ClientPaths:
 
     def _probe_all(self, serial: str, sans: Sequence[str]) -> ProbeResult:
         self._listeners = _find_listeners(self._target)
+        if self._config:
+            sans = site_names.select(self._config, sans)
         paths = list_paths(self._target, sans)
         names = [path.name for path in paths if path.target == self._target]
         unknown = self._find_unknown_names(serial, names)

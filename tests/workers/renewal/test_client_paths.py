@@ -7,6 +7,7 @@ import pytest
 
 from broker.cli.node.certificates import read_last_deployment_result, read_leaf_summary
 from broker.common.host import listeners
+from broker.common.proxy import site_records
 from broker.common.settings.probe_target import list_server_names
 from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.workers.service_cert_harness import (
@@ -81,6 +82,19 @@ def test_one_wrong_path_is_reported_but_causes_no_reload_or_rollback(server, hom
     assert read_events(home) == ["issued", "renewed"]
     server.is_wrong = lambda *_: False
     assert server.check() == ["served"]
+
+
+@pytest.mark.parametrize("own", NAMES[:2])
+def test_written_site_is_probed_only_for_its_own_names(server, home, monkeypatch, own):
+    (home / "copies").mkdir()
+    place = str(home / "copies")
+    record = site_records.SiteRecord("wiki", "", "", "nginx", "/f", place, (own,), "a:80", text="x")
+    monkeypatch.setattr(site_records, "read", lambda _: record)
+    server.is_wrong = lambda _, name: name != own
+    assert server.harness.add(probes=(LOCAL,), probe_wait_ms=0, backend="a:80", place=place) == ""
+    assert server.check(2) == ["served"] * 2
+    server.is_wrong = lambda *_: True
+    assert server.check(6)[-1] != "served"
 
 
 @pytest.mark.parametrize("names", [(WILDCARD,), (NAMES[0], WILDCARD)])

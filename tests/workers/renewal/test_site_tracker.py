@@ -11,6 +11,7 @@ from broker.cli.commands.cert.services import site_rows
 from broker.common.clock import wall_clock_s
 from broker.common.deploy.service import ServiceDescription, ServiceStatus
 from broker.common.host.service_files import SERVICES_DIR
+from broker.common.proxy import site_records
 from broker.common.settings.probe_target import list_client_paths
 from broker.wire.certificates.deployments import DeploymentReport
 from broker.wire.revocation.checks import ReportSites
@@ -352,3 +353,16 @@ def test_narrower_requirement_frees_only_sites_that_never_passed(service, sites)
     sites.default = "public"
     service.add(names=names, require_crl_test=("a.lan:8443",))
     assert [is_required for is_required, _ in service.show()] == [True, True, False]
+
+
+@pytest.mark.parametrize("is_required", [False, True])
+def test_name_that_a_written_site_lacks_is_tested_only_if_required(
+    service, monkeypatch, is_required
+):
+    service.store.load_live_certificate = lambda: Mock(sans=("a.lan", "b.lan"))
+    if is_required:
+        service.add()
+    record = site_records.SiteRecord("wiki", "", "", "nginx", "/f", "/p", ("a.lan",), "", text="x")
+    monkeypatch.setattr(site_records, "read", lambda _: record)
+    assert not service.add(backend="app:80", place="/p")
+    assert service.show() == [(True, "enforced")] * (1 + is_required)

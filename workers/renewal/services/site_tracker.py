@@ -10,6 +10,7 @@ from broker.common.deploy.sites import Site, read_sites
 from broker.common.host.service_files import SERVICES_DIR
 from broker.common.settings.probe_target import list_client_paths, parse_tls_probe_target
 from broker.wire.certificates.deployments import SITES_MAX, SiteReport
+from workers.renewal import site_names
 from workers.renewal.services import site_migration, site_verdict
 from workers.renewal.services.context import NodeContext
 from workers.renewal.services.hooks import ServiceHooks
@@ -107,7 +108,8 @@ class SiteTracker:
         sites = list(self._scheduler.sites)
         plans = {}
         if live := store.load_live_certificate():
-            plans = self._plan_tests(live.sans)
+            required = (site.name for site in sites if site.is_required)
+            plans = self._plan_tests(site_names.select(self._config, live.sans, required))
             probed = (plan.site for plan in plans.values())
             sites = site_verdict.reconcile(sites, probed, self._config.require_crl_test)
             self._live_stamp = stamp
