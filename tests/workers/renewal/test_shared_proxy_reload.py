@@ -7,9 +7,12 @@ import pytest
 from cryptography import x509
 from msgspec.structs import replace
 
+from broker.cli.commands.cert.services import certs, lockstep, node_requests
+from broker.cli.commands.cert.services.step_context import StepContext
+from broker.cli.context import CLIContext
 from broker.common.deploy import helper, units
 from broker.common.deploy.messages import Destination
-from broker.common.deploy.service import COMMAND_LOCK_FILE, read_status
+from broker.common.deploy.service import COMMAND_LOCK_FILE, CommandRequest, read_status
 from broker.common.runtime import locks
 from broker.server.engine.host_reports.deployments import shorten_to_fit
 from broker.wire.certificates.deployments import DEPLOYMENTS_MAX
@@ -113,6 +116,36 @@ def test_served_site_still_reloads_for_a_crl_that_it_reads(running):
     running.harness.publish_crl(7)
     running.submit(crl_reload=True)
     assert running.count_reloads() == 1
+
+
+def test_names_that_are_given_up_share_a_reload_with_their_crl(running, home, monkeypatch):
+    running.submit(["wiki"], backend="", crl_reload=None)
+    running.count_reloads()
+    before = running.reloads
+    revoked = [int(running.loaded[label], 16) for label in LABELS[:2]]
+
+    def deliver_crl():
+        running.harness.publish_crl(*revoked)
+        running.count_reloads()
+
+    def wait(poll, _timeout_ms):
+        if not poll():
+            deliver_crl()
+        assert poll()
+
+    monkeypatch.setattr(certs.ServiceFiles, "release", lambda *_: True)
+    monkeypatch.setattr(certs, "wake_node", lambda _: running.count_reloads())
+    monkeypatch.setattr(node_requests, "poll_until_result_or_timeout", wait)
+    ctx = StepContext(CLIContext(home_option=str(home)))
+    services = [certs.ServiceFiles("nas", running.harness.directory, one) for one in LABELS[:2]]
+    request = CommandRequest(renew=True)
+    tasks = [
+        node_requests.submit(ctx, one, one.read_config(), request, one.read_leaf().names[:1])
+        for one in services
+    ]
+    lockstep.run_all(ctx, tasks)
+    deliver_crl()
+    assert (running.reloads - before, running.is_current()) == (1, True)
 
 
 def test_renewals_share_a_reload_across_iterations(running, clock):

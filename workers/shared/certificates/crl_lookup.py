@@ -6,15 +6,13 @@ from pathlib import Path
 import msgspec
 from cryptography import x509
 
-from broker.common.certfiles.x509_fields import PARSE_ERRORS
+from broker.common.certfiles import crls
 from broker.common.clock import wall_clock_s
 from broker.wire.revocation.checks import HOLDERS_FILE, NO_HOLDERS, RevokedHolders
 from workers.shared.certificates import revoked
 
 CRL_FILE = "crl.pem"
 """Name of the CRL file in the node's trust directory."""
-
-_PEM_FOOTER = b"-----END X509 CRL-----"
 
 
 class RevokedSerials:
@@ -57,14 +55,7 @@ def _look_up(crl_file: Path, _version: str, serial: int) -> bool:
         text = crl_file.read_bytes()
     except OSError:
         return False
-    for block in text.split(_PEM_FOOTER)[:-1]:
-        try:
-            crl = x509.load_pem_x509_crl(block + _PEM_FOOTER + b"\n")
-            if crl.get_revoked_certificate_by_serial_number(serial) is not None:
-                return True
-        except PARSE_ERRORS:
-            continue
-    return False
+    return crls.lists_serial(text, serial)
 
 
 def get_crl_file_inode_and_mtime(crl_file: Path) -> str:
