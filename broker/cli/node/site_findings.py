@@ -12,7 +12,9 @@ def format_remedy(ctx: CLIContext, finding: SiteFinding) -> Wording:
     return Sentence(t"{finding.advice}, run {command}") if finding.advice else command
 
 
+def describe(ctx: CLIContext, finding: SiteFinding) -> Sentence:
+    return Sentence(t"{finding.detail}; {format_remedy(ctx, finding)}")
+
+
 def warn(ctx: CLIContext, finding: SiteFinding) -> None:
-    ctx.screen.warn(
-        finding.code, t"{finding.detail}; {format_remedy(ctx, finding)}", finding.service
-    )
+    ctx.screen.warn(finding.code, describe(ctx, finding), finding.service)

@@ -48,13 +48,14 @@ def judge_applications(home: Path) -> dict[str, Verdict]:
         return check.judge_all(Survey(), records) if records else {}
 
 
-def inspect(survey: Survey, home: Path) -> Inspection:
-    """The caller holds the lock."""
+def inspect(survey: Survey, home: Path, *, is_planned: bool = False) -> Inspection:
+    """The caller holds the lock. `is_planned` says that it has compared the sites' addresses."""
     records = [record for record in survey.records if record.home == str(home)]
     live = [record for record in records if record.is_live]
     inspected = {record.label for record in live if survey.find_configuration(record)}
     findings = [finding for record in records for finding in _check_file(record)]
-    findings += _check_addresses(survey, [record for record in live if not record.is_kept])
+    if not is_planned:
+        findings += _check_addresses(survey, [record for record in live if not record.is_kept])
     findings += _check_written(survey, [record for record in live if not record.is_kept])
     findings += (found for one in records if one.is_kept for found in _check_kept(survey, one))
     kept_names = {name for record in records if record.is_kept for name in record.names}

@@ -80,7 +80,7 @@ class FakeHost:
         for module, name, value in (
             (site_records, "DIRECTORY", directory / "records"),
             (site_records, "LOCK_FILE", directory / "lock"),
-            (site_records.os, "chown", lambda *_: None),
+            (site_records.os, "chown", lambda *_, **__: None),
             (process, "find", lambda *_: None),
             (relay, "find", lambda *_: None),
             (listeners, "list_by_port", lambda *_: self.listeners),

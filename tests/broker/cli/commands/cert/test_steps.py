@@ -1,17 +1,24 @@
 """The steps for a file's plain services, with the node's real worker. Sites are in tests/system."""
 
+from ipaddress import ip_address
+
+import msgspec
 import pytest
 from msgspec.structs import replace
 
 from broker.cli.api import service_grants
 from broker.cli.commands.cert.services import certs, destination
 from broker.cli.commands.cert.services.certs import ServiceFiles
-from broker.cli.commands.cert.services.steps import entries, execution, planning
+from broker.cli.commands.cert.services.steps import entries, execution, health, planning
 from broker.cli.commands.cert.services.steps.entry import Entry, Kind
-from broker.cli.commands.cert.services.steps.records import Action, OptionChange, State
+from broker.cli.commands.cert.services.steps.records import Action, OptionChange, State, Step
 from broker.cli.context import CLIContext
+from broker.common.deploy.sites import SITES_FILE, Site
 from broker.common.errors import ApprovalPendingError
 from broker.common.proxy import site_records
+from broker.common.proxy.usability import check, verdicts
+from broker.wire.monitoring.problems import ProblemCode
+from tests.support.services.fake_proxies import FakeHost
 from tests.support.workers.service_cert_harness import ServiceCertHarness
 
 WIKI = "wiki.home.internal"
@@ -120,3 +127,48 @@ def test_site_gives_up_only_names_that_it_has_had(host):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(site_records, "read", lambda _: record)
         assert entries._list_dropped(host.ctx, host.files, (WIKI,)) == ("old.home.internal",)
+
+
+@pytest.fixture
+def site(host, monkeypatch, tmp_path):
+    """A guarded site that needs no change, on a host whose proxy is not running."""
+    machine = FakeHost(monkeypatch, tmp_path)
+    monkeypatch.setattr(verdicts, "DIRECTORY", tmp_path / "verdicts")
+    machine.file = tmp_path / "photos.conf"
+    machine.file.write_text("auth_request /check;\n")
+    fields = {"home": str(host.ctx.home), "file": str(machine.file), "tested": ("tcp://p.lan:443",)}
+    machine.record(label="photos", text=machine.file.read_text(), **fields)
+    step = Step(label="photos", kind=Kind.SITE, action=Action.NONE, file=str(machine.file))
+    machine.list_codes = lambda: [one.code for one in health.assess(host.ctx, [step])[0].advice]
+    assert machine.list_codes() == []
+    return machine
+
+
+@pytest.mark.parametrize("is_kept", [False, True])
+def test_edited_site_needs_attention_and_holds_up_only_itself(host, site, is_kept):
+    site_records.save(replace(site_records.read("photos"), is_kept=is_kept))
+    site.file.write_text("# auth_request /check;\n")
+    kind = Kind.GUARD if is_kept else Kind.SITE
+    photos = declare("photos", kind, ("p.lan",), backend="127.0.0.1:3001")
+    assert host.apply(photos, declare()) == [State.ATTENTION, State.DONE]
+    assert site.file.read_text() == "# auth_request /check;\n"
+    (outcome,) = health.assess(host.ctx, host.plan(photos).steps)
+    assert "+# auth_request" in outcome.advice[0].lines
+
+
+def test_unchanged_site_with_a_way_around_needs_attention(site):
+    site.listeners[3000] = [ip_address(0)]
+    assert site.list_codes() == [ProblemCode.CHECK_AVOIDABLE]
+
+
+def test_unchanged_site_that_failed_the_nodes_test_needs_attention(host, site):
+    failed = Site("p.lan", 443, is_required=True, result="public")
+    host.ctx.paths.run.mkdir(exist_ok=True)
+    (host.ctx.paths.run / SITES_FILE).write_bytes(msgspec.json.encode([failed]))
+    assert site.list_codes() == [ProblemCode.SERVICE_PROBLEM]
+
+
+def test_application_that_has_just_stopped_needs_attention(site, monkeypatch):
+    down = verdicts.Verdict(problem="it does not answer", step="start it", is_tentative=True)
+    monkeypatch.setattr(check, "judge_all", lambda _, some, **__: {r.label: down for r in some})
+    assert site.list_codes() == [ProblemCode.SERVICE_PROBLEM]

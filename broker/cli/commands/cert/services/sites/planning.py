@@ -286,13 +286,22 @@ def _translate_place(proxy: Proxy, place: str) -> str:
 def require_unedited(ctx: CLIContext, old: SiteRecord) -> None:
     if not old.is_edited():
         return
+    for line in list_edits(old):
+        ctx.screen.print_note(line)
+    raise ConflictError(
+        f"{old.file} has been edited, and this would overwrite it; nothing was changed",
+        hint=advise_on_edits(old),
+    )
+
+
+def list_edits(old: SiteRecord) -> list[str]:
     written, edited = (text.splitlines() for text in (old.text, old.read_file() or ""))
-    for line in difflib.unified_diff(written, edited, "as written", old.file, n=1, lineterm=""):
-        ctx.screen.print_note(line.expandtabs(4))
+    lines = difflib.unified_diff(written, edited, "as written", old.file, n=1, lineterm="")
+    return [line.expandtabs(4) for line in lines]
+
+
+def advise_on_edits(old: SiteRecord) -> str:
     steps = "the place that its second line names, delete the file, reload the proxy"
     if old.is_kept:
         steps = "your own site, delete the file"
-    raise ConflictError(
-        f"{old.file} has been edited, and this would overwrite it; nothing was changed",
-        hint=f"move any lines that you need to {steps}, and repeat this command",
-    )
+    return f"move any lines that you need to {steps}, and repeat this command"

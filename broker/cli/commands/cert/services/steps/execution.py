@@ -12,6 +12,7 @@ from broker.cli.commands.cert.services.guard import guarding, result
 from broker.cli.commands.cert.services.lockstep import Task
 from broker.cli.commands.cert.services.sites import defaults, publishing
 from broker.cli.commands.cert.services.step_context import StepContext
+from broker.cli.commands.cert.services.steps import health
 from broker.cli.commands.cert.services.steps.records import Outcome, State, Step
 from broker.cli.context import CLIContext
 from broker.cli.terminal import interrupts
@@ -19,6 +20,7 @@ from broker.cli.terminal.usage_error import UsageError
 from broker.common.deploy.service import ServiceDescription
 from broker.common.errors import ConflictError, MeshError
 from broker.common.proxy import site_records
+from broker.common.proxy.fragments.base import Lines
 from broker.common.proxy.usability.verdicts import Verdict
 from broker.common.runtime.exit_codes import Exit
 from broker.wire.monitoring.problems import ProblemCode
@@ -30,8 +32,9 @@ def carry_out(ctx: CLIContext, steps: Sequence[Step]) -> list[Outcome]:
     sys.stdout.flush()
     ordered = sorted(steps, key=lambda step: step.label)  # two commands then lock in one order
     with interrupts.raise_once():
-        results = lockstep.run_all(ctx, [step.start() for step in ordered])
+        results = lockstep.run_all(ctx, [step.start() for step in ordered if step.start])
     outcomes = {outcome.label: outcome for outcome in results if isinstance(outcome, Outcome)}
+    outcomes |= {outcome.label: outcome for outcome in health.assess(ctx, steps)}
     return [outcomes[step.label] for step in steps]
 
 
@@ -58,14 +61,6 @@ def conclude(ctx: StepContext, service: ServiceFiles, task: Task[int]) -> Task[O
     return Outcome(label=label, state=state, advice=ctx.take_advice())
 
 
-def leave(ctx: StepContext, service: ServiceFiles) -> Task[int]:
-    """Change nothing, and report what the node has found."""
-    yield from ()
-    if detail := service.read_status().report.detail:
-        ctx.screen.warn(ProblemCode.SERVICE_PROBLEM, read_commands(detail))
-    return Exit.ATTENTION if detail else Exit.OK
-
-
 def deploy(
     ctx: StepContext, service: ServiceFiles, config: ServiceDescription, change: ServiceChange
 ) -> Task[int]:
@@ -86,19 +81,23 @@ def publish(ctx: StepContext, site: publishing.Prepared) -> Task[int]:
 def guard(
     ctx: StepContext, site: guarding.Prepared, allowed: tuple[str, ...], exposed: set[str]
 ) -> Task[int]:
-    record, found = yield from guarding.carry_out(ctx, site, allowed, exposed)
-    proxy = site.plan.current.proxy
-    for lines in found.lines:
-        ctx.screen.warn(
-            ProblemCode.CHECK_AVOIDABLE,
-            f"{record.names[0]} is still open; add this {lines.place}, then "
-            f"{result.describe_activation(proxy)}, and repeat this command",
-        )
-        ctx.screen.print_multiline(lines.text.expandtabs(4).rstrip() + "\n")
+    _, found = yield from guarding.carry_out(ctx, site, allowed, exposed)
+    if found.lines:
+        warn_of_open_site(ctx, site, found.lines[0])
     if site.other_end:
         ctx.screen.warn(ProblemCode.SITE_BROKEN, site.other_end)
     _warn_if_unusable(ctx, found.site.verdict)
     return result.print_problems(ctx, site.service, found)
+
+
+def warn_of_open_site(ctx: StepContext, site: guarding.Prepared, lines: Lines) -> None:
+    plan = site.plan
+    ctx.screen.warn(
+        ProblemCode.CHECK_AVOIDABLE,
+        f"{plan.new.names[0]} is still open; add this {lines.place}, then "
+        f"{result.describe_activation(plan.current.proxy)}, and repeat this command",
+    )
+    ctx.screen.print_multiline(lines.text.expandtabs(4).rstrip() + "\n")
 
 
 def _warn_if_unusable(ctx: StepContext, verdict: Verdict) -> None:

@@ -87,6 +87,8 @@ class _Planner:
 
     def plan_entry(self, entry: Entry, ctx: StepContext, service: ServiceFiles) -> Step | Refusal:
         entries.require_same_kind(ctx, service, entry)
+        if held := _hold_if_edited(ctx, entry):
+            return held
         with entries.as_typed(entry):
             if entry.kind == Kind.GUARD:
                 return self._plan_guard(ctx, service, entry)
@@ -96,7 +98,7 @@ class _Planner:
                 return self._plan_site(ctx, service, saved, config, change)
         start = _bind(ctx, service, partial(execution.deploy, ctx, service, config, change))
         step = _compare(ctx, service, saved, config, change, Kind.SERVICE, start)
-        return _settle(ctx, service, step)
+        return _settle(step)
 
     def _plan_site(
         self,
@@ -128,10 +130,7 @@ class _Planner:
             is_opening=bool(plan.old.is_written and plan.old.check and not plan.new.check),
         )
         _add_site_remarks(ctx, site)
-        settled = _settle(ctx, service, step)
-        if service.read_status().report.is_backend_down:  # it may have been started since
-            return dataclasses.replace(settled, start=step.start)
-        return settled
+        return _settle(step)
 
     def _plan_guard(self, ctx: StepContext, service: ServiceFiles, entry: Entry) -> Step | Refusal:
         config, allowed = entries.describe_guard(ctx, entry)
@@ -156,7 +155,8 @@ class _Planner:
         config = replace(site.config, has_list=bool(plan.old.tested))
         with run_as_root_if_started_as_root():
             own = kept.KeptGuard(plan.current, plan.new)
-            is_complete = own.is_referenced() and not own.list_gaps()
+            is_referenced = own.is_referenced()
+            is_complete = is_referenced and not own.list_gaps()
         repairs = (
             ["tests the lines that refer to it"] if is_complete and not plan.old.tested else []
         )
@@ -176,13 +176,11 @@ class _Planner:
         step = self._add_site(ctx, step, plan, is_foreign=True)
         if step.reload:
             ctx.screen.print_note(" ".join(site.remarks))
-        settled = _settle(ctx, service, step)
-        if settled.action == Action.NONE and not is_complete:
-            text = f"{plan.new.names[0]} is not guarded, because your site lacks some of its lines"
-            ctx.screen.warn(ProblemCode.CHECK_AVOIDABLE, text)
-        # Its test changes nothing, and says what the user's lines lack.
-        is_sound = is_complete and not site.other_end
-        return settled if is_sound else dataclasses.replace(settled, start=step.start)
+        step = _settle(step)
+        # The inspection reports the gaps of a site that has its guard, or has had it.
+        if step.action == Action.NONE and not (is_referenced or plan.old.tested):
+            execution.warn_of_open_site(ctx, site, site.lines)
+        return step
 
     def _add_site(
         self, ctx: StepContext, step: Step, plan: site_planning.Plan, *, is_foreign: bool
@@ -205,6 +203,7 @@ class _Planner:
             has_list=bool(plan.new.check),
             starts_list=plan.starts_list,
             proxy=proxy.title,
+            configuration=plan.current,
             reload=messages.describe_reload(proxy) if is_reloaded else "",
         )
 
@@ -290,7 +289,7 @@ def _compare(
     )
 
 
-def _settle(ctx: StepContext, service: ServiceFiles, step: Step) -> Step:
+def _settle(step: Step) -> Step:
     """Keep the repairs only if nothing else explains a change, and see whether there is one."""
     is_explained = (
         step.gained or step.lost or step.options or step.networks_gained or step.networks_lost
@@ -299,8 +298,33 @@ def _settle(ctx: StepContext, service: ServiceFiles, step: Step) -> Step:
         return dataclasses.replace(step, repairs=())
     if step.repairs:
         return step
-    leaving = _bind(ctx, service, partial(execution.leave, ctx, service))
-    return dataclasses.replace(step, action=Action.NONE, start=leaving)
+    return dataclasses.replace(step, action=Action.NONE, start=None)
+
+
+def _hold_if_edited(ctx: StepContext, entry: Entry) -> Step | None:
+    """Root's record says nothing about a site whose file has been edited."""
+    record = site_records.read_own(ctx.home, entry.label)
+    with run_as_root_if_started_as_root():
+        if record is None or not record.is_written or not record.is_edited():
+            return None
+        edits = site_planning.list_edits(record)
+    ctx.screen.warn(
+        ProblemCode.SITE_BROKEN,
+        f"{record.file} has been edited, so the site differs from this file, and stays as it is; "
+        + site_planning.advise_on_edits(record),
+    )
+    ctx.screen.print_multiline("".join(f"{line}\n" for line in edits))
+    return Step(
+        label=entry.label,
+        kind=entry.kind,
+        action=Action.NONE,
+        names=record.names,
+        backend=record.backend,
+        place=record.place,
+        file=record.file,
+        has_list=bool(record.check),
+        is_edited=True,
+    )
 
 
 def _add_site_remarks(ctx: StepContext, site: publishing.Prepared) -> None:

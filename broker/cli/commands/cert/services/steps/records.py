@@ -9,6 +9,7 @@ from broker.cli.commands.cert.services.lockstep import Task
 from broker.cli.commands.cert.services.step_context import Advice
 from broker.cli.commands.cert.services.steps.entry import Kind
 from broker.common.errors import MeshError
+from broker.common.proxy.configuration import Configuration
 
 
 class Action(StrEnum):
@@ -63,6 +64,9 @@ class Step:
         proxy: The title of its proxy, such as "nginx" or "caddy in web".
         reload: What the step does to that, as in "reload nginx", or "" if it writes nothing there.
         remarks: What the operator should know before agreeing.
+        is_edited: Its `file` has been edited by hand, so it stays as it is, whatever was declared.
+        configuration: Its proxy's, as the plan has read it.
+        start: Returns the task that makes the change. There is none for `Action.NONE`.
     """
 
     label: str
@@ -86,7 +90,9 @@ class Step:
     proxy: str = ""
     reload: str = ""
     remarks: tuple[Advice, ...] = ()
-    start: Callable[[], Task[Outcome]] = field(repr=False, compare=False)
+    is_edited: bool = False
+    configuration: Configuration | None = field(default=None, repr=False, compare=False)
+    start: Callable[[], Task[Outcome]] | None = field(default=None, repr=False, compare=False)
 
 
 class Refusal(NamedTuple):
