@@ -108,9 +108,12 @@ class _Planner:
         config: ServiceDescription,
         change: ServiceChange,
     ) -> Step | Refusal:
-        clashes.require_names_free(ctx, service.label, change.names, self._removed)
+        names = config.source.names if config.source else change.names
+        clashes.require_names_free(ctx, service.label, names, self._removed)
         change = change._replace(repeat=self._command)
-        site = publishing.prepare(ctx, service, config, change, self._exposed, may_undo=False)
+        site = publishing.prepare(
+            ctx, service, config, change, self._exposed, may_undo=False, ending=self._removed
+        )
         if isinstance(site, publishing.MissingSetup):
             then = messages.describe_recreation(site.proxy)
             return _refuse_setup(service.label, site.proxy, then, site.lines)
