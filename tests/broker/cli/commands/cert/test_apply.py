@@ -8,7 +8,7 @@ import pytest
 
 from broker.cli.commands.cert.services.declared import command, dns_advice, lists
 from broker.cli.commands.cert.services.step_context import Advice
-from broker.cli.commands.cert.services.steps import execution, planning
+from broker.cli.commands.cert.services.steps import execution, health, planning
 from broker.cli.commands.cert.services.steps.entry import Kind
 from broker.cli.commands.cert.services.steps.records import (
     Action,
@@ -22,10 +22,12 @@ from broker.cli.commands.cert.services.steps.records import (
 from broker.cli.commands.host.replacement import suggest_file
 from broker.cli.context import CLIContext
 from broker.cli.node import service_dns
+from broker.common.deploy.service import ServiceStatus
 from broker.common.errors import ConflictError, UnavailableError
 from broker.common.host import resolver
 from broker.common.proxy import obstacles, site_records
 from broker.common.runtime.exit_codes import Exit
+from broker.wire.certificates.deployments import DeploymentReport
 from broker.wire.hosts.replacement import ReplacementStep
 from broker.wire.stored_wording import read_commands
 from tests.support.mesh import site_lists
@@ -48,6 +50,7 @@ class Steps:
         self.results = {}
         self.refusals = self.remarks = ()
         self.entries = {}
+        self.is_edited = False
 
     def plan(self, ctx, entries, removed=(), **_):
         self.home = str(ctx.home)
@@ -77,13 +80,16 @@ class Steps:
             backend=backend,
             options=(OptionChange("backend", old.backend, backend),) if is_moved else (),
             remarks=self.remarks,
+            is_edited=self.is_edited,
             has_list=has_list,
             starts_list=has_list and not had_list,
             is_opening=had_list and not has_list,
         )
 
-    def carry_out(self, _ctx, steps):
-        return [self.results.get(step.label) or self.perform(step) for step in steps]
+    def carry_out(self, ctx, steps):
+        changes = [step for step in steps if step.action is not Action.NONE]
+        outcomes = [self.results.get(step.label) or self.perform(step) for step in changes]
+        return [*outcomes, *health.assess(ctx, steps)]
 
     def perform(self, step):
         if step.action is Action.REMOVE:
@@ -178,6 +184,23 @@ def test_dry_run_reports_trouble_that_no_change_would_fix(apply, steps):
     planned = apply(WIKI, "--dry-run --json", Exit.ATTENTION)
     assert get_states(planned) == {"wiki": "attention"}
     assert not planned.body["changed"]
+
+
+@pytest.mark.parametrize("options", ["--dry-run --json", "--json"])
+def test_dry_run_and_real_run_report_what_the_node_has_found(apply, monkeypatch, options):
+    apply(WIKI)
+    status = ServiceStatus(DeploymentReport("wiki", "failed", detail="it is revoked"))
+    monkeypatch.setattr(health, "read_status", lambda *_: status)
+    (service,) = apply(WIKI, options, Exit.ATTENTION).body["services"]
+    assert (service["state"], service["detail"]) == ("attention", "it is revoked")
+
+
+@pytest.mark.parametrize("options", ["--dry-run --json", "--json"])
+def test_edited_site_is_drift(apply, steps, options):
+    apply(WIKI)
+    steps.is_edited = True
+    document = apply(WIKI, options, Exit.ATTENTION).body
+    assert (document["drift"], document["changed"]) == (True, False)
 
 
 def test_only_root_applies(apply, monkeypatch):

@@ -11,7 +11,7 @@ from broker.cli.commands.cert.services.certs import ServiceFiles
 from broker.cli.commands.cert.services.declared import dns_advice, lists, plan, reading, report
 from broker.cli.commands.cert.services.declared.plan import Proposal
 from broker.cli.commands.cert.services.declared.wording import FileWording
-from broker.cli.commands.cert.services.steps import execution, planning
+from broker.cli.commands.cert.services.steps import execution, health, planning
 from broker.cli.commands.cert.services.steps.entry import Entry
 from broker.cli.commands.cert.services.steps.records import Action, Outcome, Refusal, State, Step
 from broker.cli.context import CLIContext
@@ -57,7 +57,8 @@ def apply(ctx: CLIContext, *, file: str, dry_run: bool, prune: bool, sync_lists:
     proposal = _propose(ctx, services, Path(file).absolute(), prune=prune, sync_lists=sync_lists)
     report.print_plan(ctx, proposal)
     if dry_run:
-        return report.print_result(ctx, report.Run.preview(proposal))
+        unchanged = health.assess(ctx, proposal.steps)
+        return report.print_result(ctx, report.Run.preview(proposal, unchanged))
 
     if question := proposal.format_question():
         ctx.confirm(question)

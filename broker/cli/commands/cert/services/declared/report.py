@@ -45,18 +45,13 @@ class Run:
     dry_run: bool = False
 
     @classmethod
-    def preview(cls, proposal: Proposal) -> Run:
-        """Return a dry run. Its only outcomes are warnings about services that need no change."""
-        outcomes = {
-            step.label: Outcome(label=step.label, state=State.ATTENTION, advice=step.remarks)
-            for step in proposal.steps
-            if step.action is Action.NONE and any(remark.code for remark in step.remarks)
-        }
+    def preview(cls, proposal: Proposal, unchanged: Iterable[Outcome]) -> Run:
+        """Return a dry run. Its only outcomes are those of the services that need no change."""
         return cls(
             proposal=proposal,
             comparison=proposal.comparison,
             syncs=proposal.syncs,
-            outcomes=outcomes,
+            outcomes={outcome.label: outcome for outcome in unchanged},
             dry_run=True,
         )
 
@@ -72,6 +67,11 @@ class Run:
     @property
     def drifted(self) -> list[lists.Difference]:
         return [found for found in self.comparison.differences.values() if found.has_drift]
+
+    @property
+    def has_drift(self) -> bool:
+        is_edited = any(step.is_edited for step in self.proposal.steps)
+        return is_edited or len(self.completed) < len(self.proposal.changes) or bool(self.drifted)
 
     def get_state(self, step: Step) -> result.ServiceState:
         if step.label in self.held:
@@ -238,7 +238,7 @@ def _build_document(ctx: CLIContext, run: Run) -> result.FileApplied:
         prunable=tuple(run.proposal.prunable),
         kept=tuple(service.label for service in run.proposal.kept),
         changed=has_changed or bool(run.synced),
-        drift=len(run.completed) < len(changes) or bool(run.drifted),
+        drift=run.has_drift,
         dry_run=run.dry_run,
     )
 
@@ -263,7 +263,7 @@ def _describe_service(ctx: CLIContext, run: Run, step: Step) -> result.AppliedSe
         changes=tuple(run.proposal.describe(step)),
         detail=error.detail if error else warnings,
         hint=error.hint if error else "",
-        lines="".join(one.lines for one in (*step.remarks, *advice)),
+        lines="".join(one.lines for one in dict.fromkeys((*step.remarks, *advice))),
     )
 
 

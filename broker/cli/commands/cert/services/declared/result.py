@@ -14,7 +14,7 @@ class AppliedService(msgspec.Struct, frozen=True, kw_only=True):
     """One service's part of the plan, and what has come of it.
 
     `waiting` is for an approval, and `held` for the confirmation that opens a guarded site.
-    `lines` are for the user to add to a configuration.
+    `lines` are for the user to add to a configuration, or show how a site's file was edited.
     """
 
     service: str
