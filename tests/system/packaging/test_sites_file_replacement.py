@@ -70,10 +70,12 @@ def test_export_of_an_upgraded_host_restores_its_sites_without_those_who_left(tm
         assert "sesame" not in export
         assert tomllib.loads(export)["sites"]["photos"]["allow"] == list(PEOPLE)
         old.site.write(FILE, export)
-        before = (old.site.shell(STATE), count_reloads(old))
+        # The first run only notes which services the file has, so that --prune can name them.
+        state = f"{STATE.strip()} | grep -v /certmesh-sites/declared/"
+        before = (old.site.shell(state), count_reloads(old))
         applied = old.ask(APPLY)
         assert not applied["changed"], json.dumps(applied)
-        assert (old.site.shell(STATE), count_reloads(old)) == before
+        assert (old.site.shell(state), count_reloads(old)) == before
 
         take_off_ben_and_carl(old, "certmesh")
         apply_old_file(old)
