@@ -57,6 +57,9 @@ SITES = {
     "site_add_ratio": "CPU time of `cert add --allow`, relative to a host with 5 sites",
     "site_doctor_ratio": "The same for `doctor`",
     "site_inspection_cpu": "Share of one core for the regular inspection",
+    "apply_many": "`cert apply` of 50 new guarded sites",
+    "apply_many_ratio": "The same, relative to one site",
+    "apply_unchanged_ratio": "CPU time of a run without changes, relative to `status`",
 }
 PROXIES = {
     "guard_nginx_ratio": "CPU time that the guard adds behind nginx, relative to oauth2-proxy",
