@@ -68,6 +68,8 @@ class Steps:
         backend = entry.options["backend"]
         has_list = lists.get_audience(entry) is not None
         had_list = bool(old and old.check)
+        if self.is_edited:
+            return self.build(entry.label, Action.NONE, has_list=had_list, is_edited=True)
         is_moved = old and old.backend != backend
         action = Action.CHANGE if is_moved or has_list != had_list else Action.NONE
         return self.build(
@@ -80,7 +82,6 @@ class Steps:
             backend=backend,
             options=(OptionChange("backend", old.backend, backend),) if is_moved else (),
             remarks=self.remarks,
-            is_edited=self.is_edited,
             has_list=has_list,
             starts_list=has_list and not had_list,
             is_opening=had_list and not has_list,
@@ -201,6 +202,72 @@ def test_edited_site_is_drift(apply, steps, options):
     steps.is_edited = True
     document = apply(WIKI, options, Exit.ATTENTION).body
     assert (document["drift"], document["changed"]) == (True, False)
+
+
+@pytest.mark.parametrize("options", ["--dry-run", "--yes"])
+def test_dry_run_and_real_run_name_the_key(apply, monkeypatch, options):
+    apply(WIKI)
+    detail = "it refuses the name; run sudo certmesh cert edit wiki --host-header localhost"
+    status = ServiceStatus(DeploymentReport("wiki", "failed", detail=detail))
+    monkeypatch.setattr(health, "read_status", lambda *_: status)
+    text = apply(WIKI, options, Exit.ATTENTION).err
+    assert 'set `host-header = "localhost"` in [sites.wiki]' in text
+
+
+@pytest.mark.parametrize("options", ["--dry-run", "--yes", "--yes --sync-lists"])
+def test_edited_site_without_a_list_is_called_open(apply, steps, options):
+    apply(WIKI.replace("wiki", "photos"))
+    steps.is_edited = True
+    done = apply(PHOTOS, options, Exit.ATTENTION)
+    assert "still open to everyone" in done.err
+    assert "person allow" not in done.err
+    assert "photos@atlas" not in site_lists.list_sites(steps.mesh["atlas"])
+
+
+def test_refusal_that_pruning_ends_advises_prune(apply, steps, monkeypatch):
+    def plan(ctx, entries, removed=(), **_):
+        way = ConflictError("nginx also passes wiki.local", hint="add --backend-exposed")
+        found = () if "wiki" in removed else (Refusal(("notes",), way),)
+        return Plan(steps.plan(ctx, entries, removed).steps, (*found, *steps.refusals))
+
+    apply(WIKI)
+    monkeypatch.setattr(planning, "plan", plan)
+    steps.refusals = (Refusal(("docs",), ConflictError("taken", hint="rename it")),)
+    text = apply(NOTES + WIKI.replace("wiki", "docs"), status=Exit.REFUSED).err
+    (notes,) = (line for line in text.splitlines() if "also passes" in line)
+    assert notes.endswith("sites.toml --prune")
+    assert "backend-exposed" not in text
+    assert "docs: taken; rename it" in text
+    assert list_labels() == ["wiki"]
+
+
+def test_change_of_domain_is_said_once(apply, steps, monkeypatch):
+    def compare(entry):
+        lost = (f"{entry.label}.old.home.arpa",)
+        return steps.build(entry.label, Action.CHANGE, gained=entry.names, lost=lost)
+
+    monkeypatch.setattr(steps, "compare", compare)
+    text = DOMAIN + WIKI + NOTES + WIKI.replace("wiki", "docs")
+    text += WIKI.replace("wiki", "shop") + 'name = "store.home.arpa"\n'
+    assert apply(text, "--dry-run", Exit.ATTENTION).out.splitlines()[:-1] == [
+        "~ shop  gains the name store.home.arpa",
+        "~ wiki, notes, docs  gains the name SITE.apps.home.arpa",
+        (
+            "~ wiki, notes, docs, shop  gives up the name SITE.old.home.arpa, and replaces its "
+            "certificate"
+        ),
+    ]
+
+
+def test_waiting_names_get_one_command_unless_they_need_consent(apply, steps):
+    for label, request in {"wiki": "a1", "notes": "b2", "docs": "c3d4 --share"}.items():
+        hint = read_commands(f"on the CA: certmesh approval approve {request}; then repeat this")
+        error = ConflictError(f"{label} needs approval", hint=hint)
+        steps.results[label] = Outcome(label=label, state=State.WAITING, error=error)
+    text = apply(WIKI + NOTES + WIKI.replace("wiki", "docs"), status=Exit.CONFLICT).err
+    assert text.count("approval approve") == 2
+    assert all(part in text for part in ("wiki, notes: ", "approve --from atlas", "c3d4 --share"))
+    assert "approve a1" in apply(WIKI, status=Exit.CONFLICT).err
 
 
 def test_only_root_applies(apply, monkeypatch):

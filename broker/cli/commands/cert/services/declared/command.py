@@ -1,5 +1,6 @@
 """`certmesh cert apply`: make this host's services match a file."""
 
+import dataclasses
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
@@ -11,6 +12,7 @@ from broker.cli.commands.cert.services.certs import ServiceFiles
 from broker.cli.commands.cert.services.declared import dns_advice, lists, plan, reading, report
 from broker.cli.commands.cert.services.declared.plan import Proposal
 from broker.cli.commands.cert.services.declared.wording import FileWording
+from broker.cli.commands.cert.services.step_context import Advice
 from broker.cli.commands.cert.services.steps import execution, health, planning
 from broker.cli.commands.cert.services.steps.entry import Entry
 from broker.cli.commands.cert.services.steps.records import Action, Outcome, Refusal, State, Step
@@ -18,10 +20,16 @@ from broker.cli.context import CLIContext
 from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.common import sentences
-from broker.common.errors import FileRejectedError, ForbiddenError, MeshError
-from broker.common.sentences import Sentence, Wording
+from broker.common.errors import ConflictError, FileRejectedError, ForbiddenError, MeshError
+from broker.common.sentences import Sentence, Wording, with_sudo
 from broker.common.text import abbreviate_list
 from broker.wire import stored_wording
+from broker.wire.monitoring.problems import ProblemCode
+
+_STILL_OPEN = Advice(
+    "the site is still open to everyone, because it cannot get its list while its file is edited",
+    ProblemCode.SERVICE_PROBLEM,
+)
 
 
 @click.command(
@@ -57,7 +65,8 @@ def apply(ctx: CLIContext, *, file: str, dry_run: bool, prune: bool, sync_lists:
     proposal = _propose(ctx, services, Path(file).absolute(), prune=prune, sync_lists=sync_lists)
     report.print_plan(ctx, proposal)
     if dry_run:
-        unchanged = health.assess(ctx, proposal.steps)
+        wording = FileWording(proposal.entries)
+        unchanged = map(wording.adapt_outcome, health.assess(ctx, proposal.steps))
         return report.print_result(ctx, report.Run.preview(proposal, unchanged))
 
     if question := proposal.format_question():
@@ -99,13 +108,23 @@ def _propose(
     prunable = [service.label for service in dropped if service.is_prunable]
     removed = prunable if prune else []
     steps, refusals = planning.plan(ctx, entries, removed, command=plan.format_arguments(file))
+    if refusals and prunable and not prune:
+        refusals = _advise_pruning(ctx, file, entries, prunable, refusals)
     if refusals:
         raise _build_refusal(file, entries, refusals)
     starting = {step.label for step in steps if step.starts_list}
     if comparison.failure and (starting or sync_lists):
         raise comparison.failure
-    comparison = plan.empty_unstarted(comparison, starting)
+    still_open = _find_still_open(entries, steps)
+    steps = tuple(
+        dataclasses.replace(step, remarks=(*step.remarks, _STILL_OPEN))
+        if step.label in still_open
+        else step
+        for step in steps
+    )
+    comparison = plan.empty_unstarted(comparison, starting, still_open)
     return Proposal(
+        host=services.host,
         file=file,
         entries=entries,
         steps=tuple(map(FileWording(entries).adapt_step, steps)),
@@ -114,6 +133,36 @@ def _propose(
         prunable=[] if prune else prunable,
         kept=[service for service in dropped if prune and not service.is_prunable],
     )
+
+
+def _advise_pruning(
+    ctx: CLIContext,
+    file: Path,
+    entries: Sequence[Entry],
+    prunable: Sequence[str],
+    refusals: Sequence[Refusal],
+) -> tuple[Refusal, ...]:
+    """Plan again with --prune, since the obstacle may be a service that the file has dropped."""
+    arguments = plan.format_arguments(file, "--prune")
+    remaining = planning.plan(ctx, entries, prunable, command=arguments).refusals
+    hint = Sentence(
+        t"{file.name} no longer has {abbreviate_list(prunable)}; to remove what it has dropped, "
+        t"run: {with_sudo(ctx.format_command(arguments))}"
+    )
+    refused = {label for refusal in refusals for label in refusal.labels}
+    advised = [refusal for refusal in remaining if refused.intersection(refusal.labels)]
+    cured = refused.difference(*(refusal.labels for refusal in advised))
+    for refusal in refusals:
+        if labels := tuple(label for label in refusal.labels if label in cured):
+            error = ConflictError(refusal.error.marked_detail, hint=hint)
+            advised.append(Refusal(labels, error))
+    return tuple(advised)
+
+
+def _find_still_open(entries: Sequence[Entry], steps: Sequence[Step]) -> set[str]:
+    """Return the sites that the file gives a list, and that an edit keeps without one."""
+    guarded = {entry.label for entry in entries if lists.get_audience(entry) is not None}
+    return guarded & {step.label for step in steps if step.is_edited and not step.has_list}
 
 
 def _read(ctx: CLIContext, host: str, file: Path) -> tuple[Sequence[Entry], lists.Comparison]:
@@ -191,4 +240,5 @@ def _compare_again(
         return proposal.comparison
     comparison = lists.compare(ctx.create_api_client(), services.host, proposal.entries)
     starting = [s.label for s in proposal.steps if s.starts_list and not _is_done(s, outcomes)]
-    return plan.empty_unstarted(comparison, starting)
+    still_open = _find_still_open(proposal.entries, proposal.steps)
+    return plan.empty_unstarted(comparison, starting, still_open)

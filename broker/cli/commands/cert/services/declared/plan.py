@@ -32,6 +32,7 @@ class Proposal:
         kept: The services that the file has dropped, and that stay in spite of --prune.
     """
 
+    host: str
     file: Path
     entries: Sequence[Entry]
     steps: Sequence[Step]
@@ -62,7 +63,7 @@ class Proposal:
         rows = [
             (_SIGNS[step.action], step.label, own)
             for step in self.changes
-            if (own := [clause for clause in self.describe(step) if clause not in shared])
+            if (own := [clause for clause, key in self._pair_clauses(step) if key not in shared])
         ]
         rows += [("~", change.label, _describe_sync(change)) for change in self.syncs]
         width = max((len(label) for _, label, _ in rows), default=0)
@@ -76,13 +77,22 @@ class Proposal:
         """Return the labels, as text, for each clause that many have. An opening keeps its line."""
         sharers: dict[str, list[str]] = {}
         for step in self.changes:
-            for clause in self.describe(step) if step.action is Action.CHANGE else ():
+            for _, clause in self._pair_clauses(step) if step.action is Action.CHANGE else ():
                 sharers.setdefault(clause, []).append(step.label)
         return {
             clause: ", ".join(labels)
             for clause, labels in sharers.items()
             if len(labels) >= _SHARERS_MIN and clause != _OPENING
         }
+
+    def _pair_clauses(self, step: Step) -> Iterator[tuple[str, str]]:
+        """Pair each clause with the form that others can share, which has SITE for the label."""
+        general = replace(
+            step,
+            gained=_generalize(step.gained, step.label),
+            lost=_generalize(step.lost, step.label),
+        )
+        return zip(self.describe(step), self.describe(general), strict=True)
 
     def format_question(self) -> str:
         """Return the question about all but the openings, or "" if there is nothing else."""
@@ -140,11 +150,14 @@ class Proposal:
         yield from step.repairs
 
 
-def empty_unstarted(comparison: lists.Comparison, starting: Collection[str]) -> lists.Comparison:
-    """Count a missing list as an empty one, unless a step is still to start it."""
+def empty_unstarted(
+    comparison: lists.Comparison, starting: Collection[str], still_open: Collection[str]
+) -> lists.Comparison:
+    """Count a missing list as an empty one, unless a step is to start it or its site stays open."""
     differences = {
         label: replace(found, is_new=found.is_new and label in starting)
         for label, found in comparison.differences.items()
+        if label not in still_open
     }
     return replace(comparison, differences=differences)
 
@@ -169,6 +182,13 @@ def count_syncs(syncs: Sequence[lists.Change], word: str) -> list[str]:
 def join_words(words: Iterable[str]) -> str:
     *others, last = list(words) or [""]
     return f"{', '.join(others)} and {last}" if others else last
+
+
+def _generalize(names: Sequence[str], label: str) -> tuple[str, ...]:
+    return tuple(
+        f"SITE{name.removeprefix(label)}" if name.startswith(f"{label}.") else name
+        for name in names
+    )
 
 
 def _has_changed(step: Step, key: str) -> bool:

@@ -1,7 +1,8 @@
 """What `cert apply` prints. Advice that is the same for many services appears once."""
 
+import re
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from broker.cli.commands.cert.services.declared import lists, plan, result
@@ -15,11 +16,13 @@ from broker.cli.terminal.json_output import to_json_value
 from broker.common import sentences
 from broker.common.display.formatting import format_count
 from broker.common.errors import MeshError
-from broker.common.sentences import Sentence, Wording, with_sudo
+from broker.common.sentences import Command, Sentence, Wording, with_sudo
 from broker.common.text import abbreviate_list
 from broker.wire.monitoring.problems import ProblemCode
 
 LABELS_SHOWN_MAX = 8
+_PLAIN_APPROVAL = re.compile(r"approval approve \w+\b(?! --share)")
+"""In the primary's hint. `approval approve --from` cannot consent to a shared name."""
 _KINDS: Mapping[Kind, result.ServiceKind] = {
     Kind.SITE: "site",
     Kind.GUARD: "guard",
@@ -91,8 +94,7 @@ def print_plan(ctx: CLIContext, proposal: Proposal) -> None:
 
 def print_result(ctx: CLIContext, run: Run, notes: Iterable[Wording] = ()) -> int:
     """Print what is left to do, then the summary, and return the exit status."""
-    outcomes = run.outcomes.values()
-    _print_advice(ctx, ((one.label, advice) for one in outcomes for advice in _list_advice(one)))
+    _print_advice(ctx, _iter_advice(run))
     _print_advice(ctx, ((label, _advise_opening(ctx, run, label)) for label in run.held))
     _print_lists(ctx, run)
     for note in notes:
@@ -126,10 +128,22 @@ def format_error(error: MeshError) -> Sentence:
     return sentences.join("; ", filter(None, (error.marked_detail, error.marked_hint)))
 
 
-def _list_advice(outcome: Outcome) -> list[Advice]:
-    errors = [outcome.error] if outcome.error else []
-    failures = (Advice(format_error(error), ProblemCode.SERVICE_PROBLEM) for error in errors)
-    return [*failures, *outcome.advice]
+def _iter_advice(run: Run) -> Iterator[tuple[str, Advice]]:
+    """Yield each outcome's error and advice. Several waiting requests share one command."""
+    waiting = {label for label, outcome in run.outcomes.items() if _awaits_approval(outcome)}
+    approve = Command(f"certmesh approval approve --from {run.proposal.host}", on="the CA")
+    together = Sentence(t"their new names need approval; {approve}; then repeat this command")
+    for label, outcome in run.outcomes.items():
+        if outcome.error:
+            is_shared = label in waiting and len(waiting) > 1
+            text = together if is_shared else format_error(outcome.error)
+            yield label, Advice(text, ProblemCode.SERVICE_PROBLEM)
+        yield from ((label, advice) for advice in outcome.advice)
+
+
+def _awaits_approval(outcome: Outcome) -> bool:
+    hint = outcome.error.hint if outcome.error else ""
+    return outcome.state is State.WAITING and bool(_PLAIN_APPROVAL.search(hint))
 
 
 def _advise_opening(ctx: CLIContext, run: Run, label: str) -> Advice:
