@@ -206,8 +206,8 @@ def iter_left_out_advice(
 ) -> Iterator[Wording]:
     for name in withdrawn:
         yield Sentence(
-            t"{name} stays out, because they were taken off a site of this name or their access "
-            t"was ended; remove the name, or if they should get in again, "
+            t"{name} stays out, because they were taken off a site with this name or backend, or "
+            t"their access was ended; remove the name, or if they should get in again, "
             t"{_run(_format_allow(name, site))}"
         )
     for name in gone:

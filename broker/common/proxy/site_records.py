@@ -72,6 +72,7 @@ class SiteRecord(SiteOptions, frozen=True):
         tested: Its entries in `check.sites`. A kept site has one once it was seen to be guarded.
         is_kept: The user keeps the site. `file` is only its fragment, and there is no `place`.
         former_names: The last names that it has lost. Its certificate loses them only afterward.
+        predecessor_names: Those of the sites that had its backend when it got its list.
     """
 
     label: str
@@ -91,6 +92,7 @@ class SiteRecord(SiteOptions, frozen=True):
     backend_trust: BackendTrust | None = None
     is_kept: bool = False
     former_names: tuple[str, ...] = ()
+    predecessor_names: tuple[str, ...] = ()
 
     @property
     def is_written(self) -> bool:

@@ -2,7 +2,8 @@
 
 A file or a script repeats names long after they were written down. It must not readmit somebody
 whom the mesh took off a namesake of the site, or whose access it ended. A namesake is any list, in
-force or not, whose service has the same name or ever had one of the site's DNS names.
+force or not, whose service has the same name or ever had one of the site's DNS names. A list also
+has the names of the sites that had its backend before it, so a namesake's DNS names count in turn.
 
 A removal holds until a later entry on the same `SERVICE@HOST`, or on the site in question. A host
 that empties its list to remove or open a site has taken nobody off. Where the journal cannot tell
@@ -113,10 +114,12 @@ class History:
 
     def _list_namesakes(self, site: tuple[str, str], dns_names: Iterable[str]) -> list[_List]:
         names = {name.lower() for name in dns_names}
-        for listed in self._lists:
-            if (listed.service, listed.host) == site:
-                names |= listed.dns_names
-        return [one for one in self._lists if one.service == site[0] or one.dns_names & names]
+        while True:
+            found = [one for one in self._lists if one.service == site[0] or one.dns_names & names]
+            reached = names.union(*(one.dns_names for one in found))
+            if reached == names:
+                return found
+            names = reached
 
     @cached_property
     def _lists(self) -> list[_List]:

@@ -10,9 +10,11 @@ from dataclasses import dataclass, replace
 
 from broker.cli.api import site_list
 from broker.cli.api.client import APIClient
+from broker.cli.commands.cert.services.sites import predecessors
 from broker.cli.commands.cert.services.steps.entry import Entry, Kind
 from broker.common.deploy.options import NOBODY
 from broker.common.errors import ConflictError, MeshError, NotFoundError, UnavailableError
+from broker.common.proxy import site_records
 from broker.common.sentences import Command, Sentence, Wording
 from broker.wire.hosts.replacement import EVERYONE
 from broker.wire.people import sites as wire
@@ -119,7 +121,8 @@ def get_audience(entry: Entry) -> tuple[str, ...] | None:
 def compare(api: APIClient, host: str, entries: Sequence[Entry]) -> Comparison:
     """Compare the guarded sites among `entries` with their lists, and change nothing."""
     guarded = [entry for entry in entries if get_audience(entry) is not None]
-    asked = [wire.WantedList(e.label, get_audience(e) or (), e.names) for e in guarded]
+    records = {record.label: record for record in site_records.list_all()}
+    asked = [_describe_wanted(entry, records.get(entry.label)) for entry in guarded]
     try:
         answers = site_list.compare(api, asked)
     except MeshError as error:
@@ -150,6 +153,12 @@ def compare(api: APIClient, host: str, entries: Sequence[Entry]) -> Comparison:
     has_addable = any(found.addable and not found.is_new for found in differences.values())
     can_add = has_addable and _is_key_holder(api)
     return Comparison(differences=differences, faults=tuple(faults), can_add=can_add)
+
+
+def _describe_wanted(entry: Entry, record: site_records.SiteRecord | None) -> wire.WantedList:
+    inherited = predecessors.read_names(record, entry.options.get("backend") or "")
+    dns_names = predecessors.join(entry.names, inherited)
+    return wire.WantedList(entry.label, get_audience(entry) or (), dns_names)
 
 
 def _compare_singly(api: APIClient, host: str, guarded: Sequence[Entry]) -> Comparison:

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from broker.cli.commands.cert.services import container as service_container
 from broker.cli.commands.cert.services.guard import tls_end
-from broker.cli.commands.cert.services.sites import guard, planning
+from broker.cli.commands.cert.services.sites import guard, planning, predecessors
 from broker.cli.commands.cert.services.sites.planning import Plan
 from broker.cli.context import CLIContext
 from broker.common.deploy import add_command
@@ -92,6 +92,7 @@ def build(ctx: CLIContext, current: Configuration, config: ServiceDescription) -
         check=guard.choose_address(ctx, proxy, config),
         tested=old.tested if old else (),
         is_kept=True,
+        predecessor_names=predecessors.read_names(old, config.backend),
         **config.site_options,
     )
     is_adopted = False

@@ -5,7 +5,7 @@ from contextlib import suppress
 import click
 
 from broker.cli.api import service_grants, site_list
-from broker.cli.commands.cert.services.sites import options
+from broker.cli.commands.cert.services.sites import options, predecessors
 from broker.cli.commands.cert.services.sites.planning import Plan
 from broker.cli.context import CLIContext
 from broker.cli.node import container_gateway
@@ -76,7 +76,8 @@ def preview(ctx: CLIContext, plan: Plan, allowed: tuple[str, ...]) -> str:
     if not plan.new.is_kept:  # its fragment's plan has covered that
         plan.current.require_harmless_guard(plan.new.names, HTTPS_PORT)
     api = ctx.create_api_client()
-    visitors = site_list.start(api, plan.new.label, allowed, dry_run=True, dns_names=plan.new.names)
+    names = predecessors.join(plan.new.names, plan.new.predecessor_names)
+    visitors = site_list.start(api, plan.new.label, allowed, dry_run=True, dns_names=names)
     remark = f" The list has {site_list.describe(visitors)}."
     if not ctx.settings.listen.check:
         remark += f" This turns on the host's revocation check, at {plan.new.check}."
@@ -92,7 +93,7 @@ def prepare(
     """
     api = ctx.create_api_client()
     label = plan.new.label
-    names = plan.new.names
+    names = predecessors.join(plan.new.names, plan.new.predecessor_names)
     if plan.starts_list:
         site_list.start(
             api, label, allowed, dry_run=False, adds_service=is_foreign, dns_names=names

@@ -10,7 +10,7 @@ from typing import NamedTuple
 import click
 from msgspec.structs import replace
 
-from broker.cli.commands.cert.services.sites import backend_trust, transaction
+from broker.cli.commands.cert.services.sites import backend_trust, predecessors, transaction
 from broker.cli.context import SETTINGS_FILE, CLIContext
 from broker.cli.terminal.usage_error import UsageError
 from broker.common import path_checks
@@ -125,6 +125,9 @@ def build(
     if old and old.is_written:
         require_same_site(ctx, old, proxy, file)
         file = Path(old.file)
+    inherited = old.predecessor_names if old else ()
+    if admission.check:
+        inherited = predecessors.read_names(old, config.backend)
     new = SiteRecord(
         label=config.label,
         home=str(ctx.home),
@@ -138,6 +141,7 @@ def build(
         engine=config.engine,
         check=admission.check,
         tested=tuple(f"tcp://{name}:{port}" for name in names if admission.check),
+        predecessor_names=inherited,
         **config.site_options,
     )
     _require_no_loop(proxy, config.backend)
