@@ -410,3 +410,14 @@ def test_file_without_a_record_is_adopted_only_unedited_and_with_its_guard(
     with pytest.raises(ConflictError) as refused:
         build("c:1")
     assert "--allow none" in refused.value.hint
+
+
+def test_new_list_gets_the_names_of_the_site_with_its_backend(monkeypatch, tmp_path):
+    former = site_records.SiteRecord("sync", "/h", "", "nginx", "", "", ("s.local",), SITE.backend)
+    monkeypatch.setattr(site_records, "DIRECTORY", tmp_path)
+    monkeypatch.setattr(site_records, "list_all", lambda: [former])
+    current = Mock(proxy=make_proxy("nginx", ""), choose_file=lambda _: tmp_path / "site")
+    current.proxy.find_public_port = lambda: 443
+    config = ServiceDescription("wiki", backend=SITE.backend, place=SITE.place)
+    plan = planning.build(Mock(), current, config, SITE.names, planning.Admission((), "c:1"))
+    assert plan.new.predecessor_names == former.names
