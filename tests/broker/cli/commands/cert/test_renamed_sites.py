@@ -1,68 +1,62 @@
-"""Another label and DNS name in front of the same application readmit nobody."""
+"""A site that takes the place of one that the same run removes."""
 
 from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
 
-from broker.cli.api.client import APIClient
-from broker.cli.commands.cert.services.declared import lists
-from broker.cli.commands.cert.services.sites import guard, predecessors
-from broker.cli.commands.cert.services.steps.entry import Entry, Kind
-from broker.common import errors
+from broker.cli.commands.cert.services.certs import ServiceFiles
+from broker.cli.commands.cert.services.sites import review
+from broker.cli.commands.cert.services.sites.planning import Plan
+from broker.cli.commands.cert.services.steps import clashes
+from broker.cli.context import CLIContext
+from broker.common.errors import ConflictError
 from broker.common.proxy import site_records
-from tests.support.mesh.site_lists import add_service, add_site, disallow, list_sites, make_device
-from tests.support.services.fake_proxies import FakeHost
-
-pytestmark = pytest.mark.long
-BOTH = ("anna", "ben")
+from broker.common.proxy.configuration import Forwarder
+from tests.support.services.fake_proxies import GUARDED, FakeHost, load_nginx
 
 
 @pytest.fixture
-def api(real_mesh, monkeypatch, tmp_path):
-    """Ben was taken off the site `sync`."""
-    atlas = real_mesh["atlas"]
-    for name in BOTH:
-        make_device(atlas, f"{name}-phone", name)
-    add_site(real_mesh, "atlas", "sync", *BOTH)
-    disallow(atlas, "ben", "sync")
-    FakeHost(monkeypatch, tmp_path).record(
-        label="sync", names=("sync-atlas.local",), backend="127.0.0.1:8384", check="c:1"
-    )
-    return APIClient(atlas.broker.paths.api_socket, 10_000, errors.UnavailableError("down"), "ann")
+def ctx(monkeypatch, tmp_path):
+    """The host has the guarded site `wiki`."""
+    ctx = CLIContext(home_option=str(tmp_path))
+    (tmp_path / "wiki.conf").write_text("x")
+    FakeHost(monkeypatch, tmp_path).record(home=str(ctx.home), file=str(tmp_path / "wiki.conf"))
+    return ctx
 
 
-def list_left_out(api, label, backend="localhost:8384"):
-    options = {"allow": BOTH, "backend": backend}
-    entry = Entry(kind=Kind.SITE, label=label, names=(), options=options, locations={"": "f:1"})
-    return lists.compare(api, "atlas", [entry]).differences[label].withdrawn
+def review_docs(ctx, ending, check="c:1"):
+    current = load_nginx("")
+    guard = SimpleNamespace(service="wiki")
+    current.list_forwarders = lambda: [Forwarder("wiki.local", (GUARDED.backend,), guard)]
+    new = replace(GUARDED, label="docs", names=("docs.local",), check=check)
+    plan = Plan(current, new, new, None)
+    review.require_closed(ctx, plan, SimpleNamespace(allowed=("anna",)), set(), ending)
 
 
-def rename(old, label):
-    """Leave the records of a run that has pruned `old`, while `label` waits for its approval."""
-    record = site_records.read(old)
-    inherited = predecessors.read_names(None, record.backend)
-    names = (f"{label}-atlas.local",)
-    record = replace(record, label=label, names=names, text="", predecessor_names=inherited)
-    site_records.save(record)
-    site_records.delete(old)
-    return record
+def test_removed_site_is_no_way_around_its_successor(ctx):
+    with pytest.raises(ConflictError, match="also passes"):
+        review_docs(ctx, set())
+    review_docs(ctx, {"wiki"})
 
 
-def test_plan_leaves_out_only_for_the_same_backend(api):
-    assert list_left_out(api, "files") == ("ben",)
-    assert list_left_out(api, "files", "localhost:8385") == ()
+def test_renaming_does_not_open_a_guarded_application(ctx):
+    with pytest.raises(ConflictError, match="would open"):
+        review_docs(ctx, {"wiki"}, check="")
 
 
-def test_removal_outlasts_two_renames_and_the_hosts_records(api, real_mesh):
-    ctx = SimpleNamespace(
-        create_api_client=lambda: api, settings=SimpleNamespace(listen=SimpleNamespace(check="c:1"))
-    )
-    for old, label in (("sync", "files"), ("files", "docs")):
-        record = rename(old, label)
-        assert list_left_out(api, label) == ("ben",)
-        add_service(real_mesh, "atlas", label)
-        guard.prepare(ctx, SimpleNamespace(new=record, starts_list=True), BOTH)
-        assert list_sites(real_mesh["atlas"])[f"{label}@atlas"] == ("anna",)
-        site_records.save(replace(record, text="x", predecessor_names=()))
-        assert list_left_out(api, label) == ("ben",)
+@pytest.mark.parametrize("fields", [{"is_kept": True}, {"text": "before the edit"}])
+def test_site_that_outlasts_its_service_is_still_a_way_around(ctx, fields):
+    site_records.save(replace(site_records.read("wiki"), **fields))
+    with pytest.raises(ConflictError, match="also passes"):
+        review_docs(ctx, {"wiki"})
+
+
+@pytest.mark.parametrize(("source", "ending"), [(None, "wiki --revoke"), ("a.pem", "remove wiki")])
+def test_name_is_freed_by_a_command_that_fits_the_certificate(ctx, monkeypatch, source, ending):
+    files = SimpleNamespace(read_config=lambda: SimpleNamespace(source=source))
+    monkeypatch.setattr(ServiceFiles, "open", lambda *_: files)
+    monkeypatch.setattr(CLIContext, "create_api_client", lambda _: None)
+    with pytest.raises(ConflictError) as raised:
+        clashes.require_names_free(ctx, "docs", GUARDED.names, {"wiki"})
+    assert raised.value.hint.endswith(ending)
