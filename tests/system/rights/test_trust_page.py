@@ -151,6 +151,14 @@ def test_every_download_contains_the_pinned_root(site: Site) -> None:
     assert site.ask("/root.mobileconfig").body == response.body
 
 
+@pytest.mark.parametrize("path", ["/rot.crt", "/next/root.crt"])
+def test_mistyped_path_gets_a_page_in_a_browser_and_json_elsewhere(site: Site, path: str) -> None:
+    page = site.ask(path, Accept="text/html,*/*;q=0.8")
+    assert (page.status, page.headers["Content-Type"]) == (404, "text/html; charset=utf-8")
+    assert b'href="/"' in page.body
+    assert get_response_error_code(site.ask(path)) == "not_found"
+
+
 def test_crls_are_served_by_key_identifier_with_etag_revalidation(site: Site) -> None:
     path = f"/crl/{get_key_id(site.ca.issuing)}.crl"
     first = site.ask(path)

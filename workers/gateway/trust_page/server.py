@@ -7,6 +7,7 @@ import asyncio
 import contextlib
 from typing import TYPE_CHECKING
 
+from aiohttp import hdrs, web
 from msgspec.structs import replace
 
 from broker.common.clock import boottime_ms
@@ -21,6 +22,7 @@ from workers.gateway.request_rules import NOT_MODIFIED
 from workers.gateway.trust_page.ocsp_routes import build_ocsp_routes
 from workers.shared.httpserver.dispatch import IdentifyCaller, RequestDispatcher
 from workers.shared.httpserver.limits import HTTPServerLimits
+from workers.shared.httpserver.problem import HTTPError
 from workers.shared.httpserver.routes import (
     BrokerRequester,
     HTTPRequest,
@@ -30,6 +32,7 @@ from workers.shared.httpserver.routes import (
 )
 from workers.shared.httpserver.server import HTTPServer
 from workers.shared.httpserver.trust_cache import CACertificateAndCRLCache
+from workers.shared.trust_page.notice import render_notice
 
 if TYPE_CHECKING:
     from workers.shared.trust_page.content import TrustPageContent
@@ -132,5 +135,19 @@ def build_trust_page_server(
         body_bytes=0,
         keepalive_s=KEEPALIVE_S,
     )
-    dispatcher = RequestDispatcher(RouteTable(page.routes()), broker, identify, limits)
-    return HTTPServer("http", dispatcher.handle_request, limits, meter=broker.meter)
+    common = (RouteTable(page.routes()), broker, identify, limits)
+    for_programs = RequestDispatcher(*common)
+    for_browsers = RequestDispatcher(*common, render_error=_render_error_page)
+
+    async def serve(request: web.BaseRequest) -> web.StreamResponse:
+        is_browser = "text/html" in request.headers.get(hdrs.ACCEPT, "")
+        return await (for_browsers if is_browser else for_programs).handle_request(request)
+
+    return HTTPServer("http", serve, limits, meter=broker.meter)
+
+
+def _render_error_page(error: HTTPError, request_id: str, _primary: object) -> web.Response:
+    if isinstance(error.error, NotFoundError):
+        advice = 'Check the address, or see <a href="/">how to trust this network\'s sites</a>.'
+        return render_notice(error, request_id, "Page not found", advice)
+    return render_notice(error, request_id, "This page is not available", "Try again in a moment.")
