@@ -43,7 +43,9 @@ class PhoneLink(RedactedRepr, Message, frozen=True, tag="phone-link"):
     `error` says why the last attempt to fetch it failed. `serial` and `not_after` are set once
     there is a certificate, which for a renewal is at the first fetch. `earlier_until` is the
     expiry of the certificate that the device already had, which stays valid. `problems` and
-    `sites` come with the certificate, as in `GuestIssued`.
+    `sites` come with the certificate, as in `GuestIssued`. `person` is the owner that the request
+    named. `is_revoked` means that the device or this certificate was revoked while the link was
+    open, which ends the link.
     """
 
     link_id: Hex
@@ -60,5 +62,7 @@ class PhoneLink(RedactedRepr, Message, frozen=True, tag="phone-link"):
     problems: tuple[Problem, ...] = ()
     sites: tuple[Text, ...] = ()
     error_commands: Commands = None
+    person: Text = ""
+    is_revoked: bool = False
 
     marked_error = Marked("error")

@@ -94,7 +94,7 @@ def test_pages_without_a_site_have_no_boxes(net, log_in, tmp_path):
     page, origin = log_in()
     for path in ("people", "people/anna", "phone"):
         page.goto(f"{origin}/{path}")
-        expect(page.get_by_role("checkbox")).to_have_count(0)
+        expect(page.locator("input[name=sites]")).to_have_count(0)
         check_both_widths(page, tmp_path / path.replace("/", "-"))
 
 

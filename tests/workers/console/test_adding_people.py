@@ -30,9 +30,9 @@ def admin(net):
     return Session(net.create_login_url("admin"))
 
 
-def list_links(session, code_page):
+def list_links(session, code_page, status=200):
     url = re.search(r"<pre>(.*?)</pre>", get_section(code_page, "code"))[1]
-    return re.findall(r'href="(.*?)"', get_section(session.open(url), "sites"))
+    return re.findall(r'href="(.*?)"', get_section(session.open(url, status), "sites"))
 
 
 def has_device(net, label):
@@ -64,7 +64,7 @@ def test_link_shows_no_sites_once_its_label_is_another_device(net, admin):
     revoke(net, "pixel")
     make_device(net.atlas, "pixel", "ben")
     allow(net.atlas, "ben", "wiki")
-    assert list_links(admin, code) == []
+    assert list_links(admin, code, 409) == []
 
 
 def test_sites_outlast_an_unused_link(admin):

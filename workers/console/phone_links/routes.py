@@ -25,10 +25,11 @@ def build_link_routes(load: LoadLinks) -> tuple[Route, ...]:
         return make_json_response(await load().create(body, request.caller))
 
     async def get(request: HTTPRequest, _broker: BrokerRequester) -> HTTPResponse:
-        return make_json_response(load().get(request.parameters["id"], request.caller))
+        return make_json_response(await load().get(request.parameters["id"], request.caller))
 
     async def close(request: HTTPRequest, broker: BrokerRequester) -> HTTPResponse:
-        await load().end(load().get(request.parameters["id"], request.caller).link_id)
+        link = await load().get(request.parameters["id"], request.caller)
+        await load().end(link.link_id)
         return await get(request, broker)
 
     return (

@@ -19,12 +19,17 @@ async def are_all_public(broker: BrokerRequester) -> bool:
     return False
 
 
-async def list_urls(broker: BrokerRequester, label: str) -> list[str]:
-    """Return a URL for each site whose list admits this device."""
+async def list_sites(broker: BrokerRequester, label: str) -> list[Site]:
+    """Return the sites whose lists admit this device."""
     view = await broker.ask(ListSites(), SitesView)
     owners = (one.name for one in view.visitors if label in (*one.devices, *one.uncertified))
     entries = {DEVICE_PREFIX + label, *owners}
-    urls = [await _find_url(broker, site) for site in view.sites if entries & {*site.admitted}]
+    return [site for site in view.sites if entries & {*site.admitted}]
+
+
+async def list_urls(broker: BrokerRequester, label: str) -> list[str]:
+    """Return a URL for each site whose list admits this device."""
+    urls = [await _find_url(broker, site) for site in await list_sites(broker, label)]
     return [*filter(None, urls)]
 
 

@@ -2,19 +2,22 @@
 
 import hashlib
 import re
-import unicodedata
+from contextlib import suppress
 
 from msgspec.structs import replace
 
-from broker.common.errors import MalformedMessageError
+from broker.common import folding
+from broker.common.errors import MalformedMessageError, MeshError
 from broker.wire.base import Body
-from broker.wire.certificates.phone_link import CreatePhoneLinkBody
+from broker.wire.certificates.phone_link import CreatePhoneLinkBody, PhoneLink
 from broker.wire.hostname import is_dns_name
 from broker.wire.ids import Text
-from broker.wire.people.access import GetLabelHistory, LabelHistory, Person
+from broker.wire.people.access import AccessKind, GetLabelHistory, LabelHistory, Person
+from workers.console.phone_links import site_links
 from workers.console.phone_links.handover import find_device
 from workers.console.phone_links.routes import LoadLinks
 from workers.console.site import new_person, site_lists
+from workers.console.site.owners import find_owner
 from workers.console.site.page_spec import Content, DashboardPageSpec, EmptyForm
 from workers.console.site.render import make_redirect_response
 from workers.shared.httpserver.routes import (
@@ -27,10 +30,6 @@ from workers.shared.httpserver.routes import (
 
 STEM_LENGTH_MAX = 50
 SUFFIXES = ("", *(f"-{number}" for number in range(2, 10)))
-_UNACCENTED = str.maketrans(
-    {"æ": "ae", "đ": "d", "ð": "d", "ł": "l", "ø": "o", "œ": "oe", "þ": "th"}
-)
-"""Letters that Unicode does not decompose."""
 
 
 class PhoneForm(Body, frozen=True):
@@ -46,8 +45,7 @@ def _make_label(text: str) -> str:
     """Turn "Zoë's iPhone" into `zoes-iphone`."""
     if is_dns_name(text.lower()):
         return text.lower()
-    decomposed = unicodedata.normalize("NFKD", text.casefold().translate(_UNACCENTED))
-    letters = re.sub(r"['\u2019\u0300-\u036f]", "", decomposed)
+    letters = folding.fold_accents(text).replace("'", "")
     return "-".join(re.findall(r"[a-z0-9]+", letters))[:STEM_LENGTH_MAX].rstrip("-")
 
 
@@ -86,7 +84,38 @@ async def _show_form(request: HTTPRequest, broker: BrokerRequester) -> Content:
     }
 
 
+async def _describe_access(
+    request: HTTPRequest, broker: BrokerRequester, link: PhoneLink
+) -> Content:
+    """Return whose phone it is and, to an admin, what it opens. `sites` is None if not known."""
+    if link.is_revoked:  # its label may be another's by now
+        return {"owner": "", "sites": None}
+    owner = await find_owner(request, broker, AccessKind.DEVICE, link.label)
+    sites = None
+    if not request.caller.lacks_admin_scope:
+        with suppress(MeshError):  # the code is of use without them
+            sites = await site_links.list_sites(broker, link.label)
+    return {"owner": link.person if owner is None else owner, "sites": sites}
+
+
+def add_open_links(person_page: DashboardPageSpec, load_links: LoadLinks) -> DashboardPageSpec:
+    """Return a person's page that also lists the open links of their devices."""
+
+    async def compose(request: HTTPRequest, broker: BrokerRequester) -> Content | HTTPResponse:
+        content = await person_page.compose(request, broker)
+        if isinstance(content, HTTPResponse):
+            return content
+        labels = {one.name for one in content["person"].access if one.kind is AccessKind.DEVICE}
+        return {**content, "open_links": await load_links().list_open(request.caller, labels)}
+
+    return replace(person_page, compose=compose)
+
+
 def build_phone_page_specs(load_links: LoadLinks) -> tuple[DashboardPageSpec, ...]:
+    async def show_form(request: HTTPRequest, broker: BrokerRequester) -> Content:
+        content = await _show_form(request, broker)
+        return {**content, "open_links": await load_links().list_open(request.caller)}
+
     async def create(request: HTTPRequest, broker: BrokerRequester) -> HTTPResponse:
         form = request.get_typed_body(PhoneForm)
         typed = form.label.strip()
@@ -105,20 +134,26 @@ def build_phone_page_specs(load_links: LoadLinks) -> tuple[DashboardPageSpec, ..
         asked = await new_person.allow(request, broker, name, form.sites)
         return make_redirect_response(site_lists.Outcome(name, asked=asked, link=link.link_id).url)
 
-    async def show(request: HTTPRequest, _broker: BrokerRequester) -> Content:
-        return {"link": load_links().get(request.parameters["id"], request.caller)}
+    async def show(request: HTTPRequest, broker: BrokerRequester) -> Content:
+        link = await load_links().get(request.parameters["id"], request.caller)
+        return {"link": link, **await _describe_access(request, broker, link)}
 
     async def close(request: HTTPRequest, _broker: BrokerRequester) -> HTTPResponse:
-        link = load_links().get(request.parameters["id"], request.caller)
-        await load_links().end(link.link_id)
-        return make_redirect_response(f"/guests/{link.label}")
+        """Whoever may make links may close any. Return to the page that had the button."""
+        link_id = request.parameters["id"]
+        await load_links().end(link_id, request.caller.operator)
+        if person := request.query.get("person"):
+            return make_redirect_response(site_lists.Outcome(person).url)
+        if request.query.get("from") == "code":
+            return make_redirect_response(site_lists.Outcome("", link=link_id).url)
+        return make_redirect_response("/phone")
 
     form = DashboardPageSpec(
         path="/phone",
         title="Add a phone",
         section="/people",
         template="phone.html",
-        compose=_show_form,
+        compose=show_form,
         scope="invite",
         query=(StrQueryParameter(name="person", summary="The owner to fill in."),),
     )

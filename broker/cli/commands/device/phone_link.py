@@ -88,7 +88,7 @@ def _watch(ctx: CLIContext, api: APIClient, link: PhoneLink) -> PhoneLink:
         for address in link.sent_to[len(before.sent_to) :]:
             ctx.screen.line(f"sent to {address}{ending}")
         ctx.screen.report_all(one for one in link.problems if one not in before.problems)
-        if link.error not in {"", before.error}:
+        if link.error not in {"", before.error} and not link.is_revoked:
             ctx.screen.line(t"not sent: {link.marked_error}")
         sys.stdout.flush()
     return link
@@ -103,6 +103,9 @@ def _wait_for_enter(ctx: CLIContext) -> bool:
 
 
 def _print_result(ctx: CLIContext, link: PhoneLink) -> int:
+    if link.is_revoked:
+        ctx.screen.line(t"closed the link: {link.marked_error}")
+        return Exit.ATTENTION
     if link.sent_to and link.not_after:
         until = format_rfc3339(link.not_after)
         ctx.screen.line(f"closed the link; the certificate of {link.label} is valid until {until}")

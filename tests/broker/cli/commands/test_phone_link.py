@@ -207,6 +207,18 @@ def test_command_withdraws_its_link_after_a_restart(certmesh, monkeypatch):
     assert "do not use the link" in done.out.splitlines()[-1]
 
 
+def test_command_ends_when_its_device_is_revoked(desk, certmesh, monkeypatch):
+    def revoke_once(_ctx):
+        monkeypatch.setattr(phone_link, "_wait_for_enter", lambda _: pytest.fail("it still waits"))
+        desk.broker.ask(Service.CONSOLE, RevokeGuest("phone", "left", "ann"), Ack)
+        return False
+
+    monkeypatch.setattr(phone_link, "_wait_for_enter", revoke_once)
+    done = certmesh("device", "make", "phone", "--link")
+    assert (done.status, done.out.count("revoked")) == (Exit.ATTENTION, 1)
+    assert not desk.is_listening
+
+
 def test_command_refuses_the_options_of_a_file(desk, certmesh):
     assert certmesh("device", "make", "phone", "--link", "-o", "a.p12").status == Exit.USAGE
     link = certmesh("--json", "device", "make", "phone", "--link").body
