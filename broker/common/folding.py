@@ -8,10 +8,7 @@ import unicodedata
 
 from broker.common.text import INVISIBLE_CHARS
 
-JOINERS = "\u200c\u200d"
-"""Invisible, but part of the spelling in Persian and in Indic scripts."""
-
-_IGNORED = INVISIBLE_CHARS | dict.fromkeys(map(ord, JOINERS)) | {ord("\u2019"): "'"}
+_IGNORED = INVISIBLE_CHARS | {0x200C: None, 0x200D: None, 0x2019: "'"}
 _ACCENTS = re.compile("[\u0300-\u036f\u05b0-\u05bc\u064b-\u0655]")
 """Also the optional vowels of Hebrew and Arabic. The marks of Thai or Hindi are not accents."""
 _BASE_LETTERS = str.maketrans(

@@ -4,12 +4,20 @@ Names, reasons and log lines come from other machines, so everything that is pri
 `escape_for_terminal`.
 """
 
+import re
 import unicodedata
 from datetime import UTC, datetime
 
 SHORT_ID_LENGTH = 12
 _UNSAFE_CATEGORIES = frozenset({"Cc", "Cf", "Cs", "Co", "Cn", "Zl", "Zp"})
 """Unicode categories that can control a terminal or change text direction. None has letters."""
+_SPELLING_JOINER = re.compile("(?<=[\u0620-\u0dff])[\u200c\u200d]")
+"""In Persian and in the Indic scripts, a joiner changes the shape of the letter before it."""
+
+
+def find_unprintable(text: str) -> str:
+    """Return the first character that is invisible and no part of a word's spelling, or ""."""
+    return next((char for char in _SPELLING_JOINER.sub("", text) if not char.isprintable()), "")
 
 
 def escape_for_terminal(text: str) -> str:
@@ -21,8 +29,11 @@ def escape_for_terminal(text: str) -> str:
     if text.isprintable():
         return text
     return "".join(
-        _escape_char(char) if unicodedata.category(char) in _UNSAFE_CATEGORIES else char
-        for char in text
+        _escape_char(char)
+        if unicodedata.category(char) in _UNSAFE_CATEGORIES
+        and not _SPELLING_JOINER.match(text, index)
+        else char
+        for index, char in enumerate(text)
     )
 
 

@@ -3,7 +3,7 @@
 from enum import StrEnum
 from typing import Annotated
 
-from msgspec import Meta
+from msgspec import Meta, field
 
 from broker.wire.api import APIRequest, endpoint
 from broker.wire.base import Body, Reply, Request
@@ -114,7 +114,25 @@ class OwnedAccess(Body, frozen=True):
 
 
 class OwnersView(Reply, frozen=True, tag="owners-view"):
-    """Up to 1,000 of `total` entries, ordered by person, with unowned access at the end."""
+    """Up to 1,000 of `total` entries, ordered by person, with unowned access at the end.
+
+    `display_names` has the people who are not shown as they are stored: each name as it was typed,
+    followed by the difference if another person's looks the same. Requests take the stored name.
+    `deviceless` own nothing since a device of theirs was revoked in the last 30 days, although
+    their access was not ended.
+    """
 
     access: tuple[OwnedAccess, ...]
     total: Count = 0
+    display_names: dict[Text, Text] = field(default_factory=dict)
+    deviceless: tuple[Text, ...] = ()
+
+
+class GetDisplayNames(Request, frozen=True, tag="get-display-names"):
+    """Ask a key holder how people's names are shown."""
+
+
+class DisplayNames(Reply, frozen=True, tag="display-names"):
+    """`names` is the same as `display_names` in the list of owners."""
+
+    names: dict[Text, Text]

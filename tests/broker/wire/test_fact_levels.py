@@ -11,7 +11,10 @@ from broker.wire.journal import fact_levels, facts
 from tests.support.ledger.record_kinds import REVOKING, list_records
 
 IGNORABLE: dict[str, set[str]] = {
+    "access.owner_set": {"typed_name"},
     "grant.withdrawn": {"empties_list"},
+    "invite.created": {"typed_name"},
+    "invite.reusable_created": {"typed_name"},
     "site.list_created": {"names"},
 }
 """By tag, the new fields that a key holder on the previous release may ignore."""

@@ -91,6 +91,8 @@ from broker.wire.monitoring.notifications import (
 from broker.wire.node import GetStatus, ListWorkers, MemberListEntry, StatusView, TakeoverOutlook
 from broker.wire.people.access import (
     AccessKind,
+    DisplayNames,
+    GetDisplayNames,
     GetLabelHistory,
     LabelHistory,
     ListOwners,
@@ -253,6 +255,7 @@ class SampleMesh:
             GetRevocationPropagation: lambda request: self._make_revocation_reply(request.host),
             ListGuests: lambda _request: GuestsView(GUESTS, len(GUESTS)),
             ListOwners: lambda _request: OwnersView(OWNED, len(OWNED)),
+            GetDisplayNames: lambda _request: DisplayNames({}),
             GetLabelHistory: lambda _request: LabelHistory(has_other_owner=False),
             GetRevocationReport: lambda _request: RevocationReport(ENFORCEMENT),
             ListAccess: lambda _request: AccessView(()),

@@ -8,18 +8,17 @@ from collections.abc import Iterator
 from functools import cached_property
 from typing import NamedTuple
 
+from broker.common import folding
 from broker.common.errors import MalformedMessageError, NotFoundError
 from broker.common.sentences import Command, Sentence, Wording
 from broker.server.authority.names import owners
 from broker.server.authority.sites import device_trust
 from broker.server.ledger.features.site_lists import OwnedDevice, SiteGrantRow
 from broker.server.ledger.ledger import Ledger
-from broker.wire.people.access import OWNABLE_KINDS
 from broker.wire.people.sites import DEVICE_PREFIX, HOST_PREFIX, NAME_BYTES_MAX
 from broker.wire.reasons import Reason
 from broker.wire.revocation.checks import MEMBER_PREFIX
 
-SIGN_INS_MAX = 10_000
 _MACHINE_PREFIXES = (DEVICE_PREFIX, HOST_PREFIX, MEMBER_PREFIX)
 
 
@@ -101,8 +100,12 @@ class Directory:
         self._known = self._known or {one.name: one for one in self._iter_known(now)}
         return self._known.get(text) or self._known.get(normalize(text))
 
-    def find(self, text: str, now: int, *, or_former: bool = False) -> Identity:
+    def find(
+        self, text: str, now: int, *, or_former: bool = False, or_deviceless: bool = False
+    ) -> Identity:
         """Return whom a name means. With `or_former`, it may be a person who has nothing left.
+
+        With `or_deviceless`, it may be one whose devices were revoked, but whose access goes on.
 
         Raises:
             NotFoundError: Nobody has this name. The hint has the nearest ones.
@@ -111,6 +114,8 @@ class Directory:
         found = self.look_up(text, now)
         if found is None and or_former and self._ledger.was_person_listed(normalize(text)):
             found = Identity(normalize(text))
+        if found is None and or_deviceless:
+            found = self._find_deviceless(normalize(text), now)
         if found is None:
             raise NotFoundError(
                 f"no person or machine is named {text[:80]!r}",
@@ -124,16 +129,19 @@ class Directory:
             )
         return found
 
+    def _find_deviceless(self, name: str, now: int) -> Identity | None:
+        is_person = not name.startswith(_MACHINE_PREFIXES)
+        if not (is_person and name in self._ledger.list_device_owners_not_ended()):
+            return None
+        owners.require_distinct(self._ledger, name, now)
+        return Identity(name)
+
     def has_credentials(self, person: str, now: int) -> bool:
         return person in self._list_owners(now)
 
     def _list_owners(self, now: int) -> set[str]:
-        """Return everyone who has a sign-in, or owns something that is active."""
         if self._owners is None:
-            self._owners = set(self._ledger.list_person_labels("", SIGN_INS_MAX))
-            for kind in OWNABLE_KINDS:
-                for credential in owners.list_active(self._ledger, kind, now):
-                    self._owners.update(credential.people)
+            self._owners = owners.list_owners(self._ledger, now)
         return self._owners
 
     def _iter_known(self, now: int) -> Iterator[Identity]:
@@ -164,7 +172,10 @@ class Directory:
         import difflib  # noqa: PLC0415 (costs memory on every node, and only a typo needs it)
 
         addresses = [other for other in known if other.partition("@")[0] == name]
-        if nearest := addresses or difflib.get_close_matches(name, known):
+        alike = [
+            other for other in known if folding.fold_accents(other) == folding.fold_accents(name)
+        ]
+        if nearest := addresses or alike or difflib.get_close_matches(name, known):
             return f"did you mean {' or '.join(nearest[:3])}?"
         if name.startswith(_MACHINE_PREFIXES):
             return Sentence(

@@ -95,7 +95,7 @@ def _create_single_use_invite(
     )
     require_member_names_unused(enrollment.ledger, mesh, host, extra_sans, now=caller.now)
     name_conflicts.check_addresses_unused(enrollment, host, extra_sans, caller.now)
-    person = owners.check_invite(enrollment.node, host, request.person)
+    person = owners.check_invite(enrollment.node, host, request.person, caller.now)
     below = domain_grants.parse(request.below)
     domain_grants.require_grantable(enrollment.node, below)
     member = enrollment.ledger.member_by_host(host)
@@ -110,6 +110,7 @@ def _create_single_use_invite(
         rejoin=request.rejoin,
         person=person,
         below=below,
+        typed_name=owners.get_typed_name(request.person),
     )
     batch.append(fact, request.operator)
     row = enrollment.ledger.invite(request.secret_hash)

@@ -7,6 +7,7 @@ import msgspec
 
 from broker.common.units import Millis, UnixSeconds
 from broker.server.authority.keys.state import AuthorityState
+from broker.server.authority.names.display_names import DisplayNames
 from broker.server.cluster.audit.state import AuditState
 from broker.server.cluster.failover.state import FailoverState
 from broker.server.cluster.replication.state import ReplicationState
@@ -57,3 +58,4 @@ class RosterState(Subsystem):
     sessions: tuple[DashboardSession, ...] = ()
     sessions_until_ms: int = 0
     announced_people: tuple[str, ...] = ()
+    display_names: DisplayNames = msgspec.field(default_factory=DisplayNames)

@@ -7,7 +7,13 @@ from broker.server.ledger.backend import Connection
 from broker.server.ledger.features.site_lists import mark_bundle_if_listed
 from broker.server.ledger.queries.split_brain_merge import HistoryRecord, MergeQueries
 from broker.server.ledger.sql_common import JournalRowContext
-from broker.wire.journal.facts import AccessEnded, GuestCertificateIssued, OwnerSet
+from broker.wire.journal.facts import (
+    AccessEnded,
+    GuestCertificateIssued,
+    InviteCreated,
+    OwnerSet,
+    ReusableInviteCreated,
+)
 
 _SET_OWNER = """INSERT INTO owners (credential_id, what, name, person, is_unconfirmed, sequence,
         stamp) VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)
@@ -20,6 +26,18 @@ _AUTHORED_CERTIFICATES = """SELECT j.sequence, j.actor, j.payload FROM guest_cer
     JOIN journal j ON j.sequence = c.sequence WHERE c.guest_id = ? ORDER BY c.sequence"""
 _OWNER_RECORDS = """SELECT sequence FROM owners
     UNION SELECT sequence FROM journal WHERE event = 'access.owner_set'"""
+_STORED_PEOPLE = """SELECT person FROM owners UNION SELECT person FROM site_grants
+    UNION SELECT person FROM invites UNION SELECT person FROM reusable_invites
+    UNION SELECT label FROM people"""
+_INVITED_PEOPLE = """SELECT person FROM invites WHERE state = 'open' AND expires_at > ?1
+    UNION SELECT person FROM reusable_invites WHERE revoked_sequence = 0 AND expires_at > ?1"""
+_NAMING_RECORDS = """SELECT payload FROM journal WHERE sequence IN (
+    SELECT sequence FROM owners WHERE person <> ''
+    UNION SELECT sequence FROM invites WHERE person <> ''
+    UNION SELECT sequence FROM reusable_invites WHERE person <> '') ORDER BY sequence"""
+_DEVICE_OWNERS = """SELECT o.person, max(o.stamp), max(d.revoked_at) FROM owners o
+    JOIN guests d ON d.guest_id = o.credential_id
+    WHERE o.person <> '' AND d.use = 'client' AND d.revoked_at IS NOT NULL GROUP BY o.person"""
 _TOKEN_SCOPES = "SELECT scopes FROM tokens WHERE name = ? AND sequence < ?"
 _GRANT_SCOPES = "SELECT scopes FROM dashboard_grants WHERE label = ? AND sequence < ?"
 
@@ -80,6 +98,36 @@ class OwnerQueries(MergeQueries):
         rows = self._fetch_all(_OWNER_RECORDS)
         records = (self._read_history_record(sequence) for (sequence,) in rows)
         return sorted(records, key=lambda record: record.logical_time)
+
+    def list_stored_people(self) -> list[str]:
+        """Return everybody whom the tables name, whether or not they still have access."""
+        return [person for (person,) in self._fetch_all(_STORED_PEOPLE) if person]
+
+    def list_invited_people(self, now: int) -> list[str]:
+        return [person for (person,) in self._fetch_all(_INVITED_PEOPLE, (now,)) if person]
+
+    def list_typed_names(self) -> dict[str, str]:
+        """Return the last spelling of each name that was not typed as it is stored."""
+        names = {}
+        for (payload,) in self._fetch_all(_NAMING_RECORDS):
+            fact = sql_common.decode_and_unwrap_record(payload)
+            if (
+                isinstance(fact, (OwnerSet, InviteCreated, ReusableInviteCreated))
+                and fact.typed_name
+            ):
+                names[fact.person] = fact.typed_name
+        return names
+
+    def list_device_owners_not_ended(self) -> dict[str, int]:
+        """Return who lost a client device to a revocation, and when, unless their access ended."""
+        rows = self._fetch_all(_DEVICE_OWNERS)
+        ended = {
+            person: ending.logical_time.sort_key
+            for ending in (self.list_access_endings() if rows else ())
+            if isinstance(ending.fact, AccessEnded)
+            for person in ending.fact.people
+        }
+        return {person: at for person, stamp, at in rows if stamp > ended.get(person, "")}
 
     def list_member_ids_by_host(self, host: str) -> list[str]:
         """Return the members, also revoked ones, whose last name this is."""

@@ -13,7 +13,8 @@ class OwnerSet(JournalRecord, frozen=True, tag="access.owner_set"):
 
     `by_admin` is whether root or an administrator chose a device's owner, and is null in an older
     release's record. `confirmed_serials` are the certificates that a lesser caller had obtained for
-    the device by then, which count as the owner's from now on.
+    the device by then, which count as the owner's from now on. `typed_name` is `person` as it
+    was typed, if that differs. It is only for display.
     """
 
     credential_id: Hex
@@ -23,6 +24,7 @@ class OwnerSet(JournalRecord, frozen=True, tag="access.owner_set"):
     is_unconfirmed: bool = False
     by_admin: bool | None = None
     confirmed_serials: tuple[Hex, ...] = ()
+    typed_name: Text = ""
 
 
 class AccessEnded(JournalRecord, frozen=True, tag="access.ended"):

@@ -30,6 +30,7 @@ class InviteCreated(JournalRecord, frozen=True, tag="invite.created"):
     parent: ids.Hex = ""
     person: ids.Text = ""
     below: tuple[ids.Host, ...] = ()
+    typed_name: ids.Text = ""
 
 
 class ReusableInviteCreated(JournalRecord, frozen=True, tag="invite.reusable_created"):
@@ -47,6 +48,7 @@ class ReusableInviteCreated(JournalRecord, frozen=True, tag="invite.reusable_cre
     approve: bool = False
     rejoin: bool = False
     person: ids.Text = ""
+    typed_name: ids.Text = ""
 
 
 class InviteUsed(JournalRecord, frozen=True, tag="invite.used"):

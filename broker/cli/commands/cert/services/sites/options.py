@@ -12,6 +12,7 @@ from broker.cli.node.certificates import read_leaf_summary
 from broker.cli.node.confirm_mesh_destruction import load_own_membership
 from broker.common.deploy.backend import ADDRESS_PATTERN
 from broker.common.deploy.options import NOBODY
+from broker.common.display.formatting import find_unprintable
 from broker.common.errors import MeshError, NotPrimaryError
 from broker.common.host import addresses
 from broker.common.runtime import memo
@@ -76,7 +77,7 @@ def check_allowed(values: Sequence[str]) -> tuple[str, ...]:
 
 
 def is_name(text: str) -> bool:
-    return text.isprintable() and 0 < len(text.encode()) <= NAME_BYTES_MAX
+    return not find_unprintable(text) and 0 < len(text.encode()) <= NAME_BYTES_MAX
 
 
 def _is_network(text: str) -> bool:

@@ -1,0 +1,113 @@
+"""People's names on the dashboard, and people who have lost their phone."""
+
+import html
+import re
+from urllib.parse import quote
+
+import pytest
+
+from broker.wire.base import Ack
+from broker.wire.certificates.guests import RevokeGuest
+from broker.wire.ids import Service
+from tests.support.mesh.site_lists import allow, end_person, make_device
+from tests.support.mesh.stored_people import make_stored_person
+from tests.support.pages.site_mesh import Session, get_section, run_site_mesh
+
+pytestmark = pytest.mark.long
+PHOTOS = "photos@nas"
+THAI = "ประวิทย์ ศรีสวัสดิ์วงศ์ไพศาล"
+PERSIAN = "علی\u200cرضا"
+SORTED = ["Åsa", "Émile", "İbrahim Yılmaz", "Rene\u0301e", "Zoë", "Σοφία"]  # noqa: RUF001
+
+
+@pytest.fixture
+def net(make_mesh):
+    with run_site_mesh(make_mesh) as running:
+        running.add_sites(photos=443)
+        yield running
+
+
+@pytest.fixture
+def admin(net):
+    return Session(net.create_login_url("admin"))
+
+
+def list_people(page):
+    return re.findall(r'<a href="/people/[^"]*">(.*?)</a>', get_section(page, "list"))
+
+
+def get_heading(page):
+    return html.unescape(re.search(r"<h1>(.*?)</h1>", page)[1])
+
+
+def list_devices(net):
+    return [one.label for one in net.atlas.broker.ledger.list_owned_client_devices()]
+
+
+def revoke(net, label):
+    net.atlas.ask(Service.CONSOLE, RevokeGuest(label, "", "ann"), Ack)
+
+
+def test_people_are_shown_as_typed_and_sorted_and_found_without_accents(net, admin):
+    for number, name in enumerate(reversed(SORTED)):
+        make_device(net.atlas, f"pixel-{number}", name)
+    assert list_people(admin.open("/people")) == SORTED
+    for word, index in (("σοφια", 5), ("yilmaz", 2), ("Renée", 3)):
+        page = admin.open(f"/people?q={quote(word)}")
+        assert (list_people(page), get_heading(page)) == ([SORTED[index]], "1 of 6 people")
+    assert get_heading(admin.open(f"/people/{quote('zoë')}")) == "Zoë"
+
+
+def test_look_alike_is_refused_with_the_existing_name(net, admin):
+    make_device(net.atlas, "pixel", "Zoe Smith")
+    assert "Zoe Smith" in admin.open("/phone", 409, person="zoe  smith", sites=PHOTOS)
+    assert list_devices(net) == ["pixel"]
+
+
+def test_name_that_no_list_can_have_makes_nothing(net, admin):
+    admin.open("/phone", 400, person=THAI, sites=PHOTOS)
+    assert list_devices(net) == []
+
+
+def test_stored_name_that_is_too_long_is_explained(net, admin):
+    make_stored_person(net.atlas, "pixel", THAI)
+    assert 'id="too-long"' in admin.open(f"/people/{quote(THAI)}")
+
+
+def test_persian_name_keeps_its_joiner(net, admin):
+    admin.open("/phone", person=PERSIAN, sites=PHOTOS)
+    assert net.list_sites_of(PERSIAN) == ["photos"]
+    assert list_people(admin.open("/people")) == [PERSIAN]
+
+
+def test_device_is_named_after_every_letter(net, admin):
+    admin.open("/phone", person=SORTED[2])
+    assert list_devices(net) == ["ibrahim-yilmaz-phone"]
+
+
+def test_stored_look_alikes_are_told_apart(net, admin):
+    make_device(net.atlas, "pixel", "Zoe Smith")
+    make_stored_person(net.atlas, "iphone", "zoe  smith")
+    assert len({" ".join(one.lower().split()) for one in list_people(admin.open("/people"))}) == 2
+    page = admin.open("/people/zoe%20smith")
+    assert 'href="/people/zoe%20%20smith"' in page
+    assert "iphone" not in get_section(page, "owned")
+    assert "extra space" in get_heading(admin.open("/access/end?name=zoe++smith"))
+
+
+def test_person_whose_only_phone_is_revoked_stays_until_access_ends(net, admin):
+    for name in ("anna", "ben"):
+        make_device(net.atlas, f"{name}-phone", name)
+    revoke(net, "anna-phone")
+    end_person(net.atlas, "ben")
+    page = admin.open("/people")
+    assert (list_people(page), "/phone?person=anna" in page) == (["anna"], True)
+
+
+def test_last_site_of_a_person_without_a_phone_can_be_checked_again(net, admin):
+    make_device(net.atlas, "pixel", "anna")
+    allow(net.atlas, "anna", "photos")
+    revoke(net, "pixel")
+    assert PHOTOS in get_section(admin.open("/people/anna", shown=PHOTOS), "sites")
+    admin.open("/people/anna", sites=PHOTOS)
+    assert net.list_sites_of("anna") == ["photos"]
