@@ -12,11 +12,12 @@ from broker.wire.ids import Service
 from tests.support.mesh.site_lists import allow, end_person, make_device
 from tests.support.mesh.stored_people import make_stored_person
 from tests.support.pages.site_mesh import Session, get_section, run_site_mesh
+from workers.console.site import people
 
 pytestmark = pytest.mark.long
 PHOTOS = "photos@nas"
 THAI = "ประวิทย์ ศรีสวัสดิ์วงศ์ไพศาล"
-PERSIAN = "علی\u200cرضا"
+PERSIAN = "علی\u200cرضا"  # noqa: RUF001
 SORTED = ["Åsa", "Émile", "İbrahim Yılmaz", "Rene\u0301e", "Zoë", "Σοφία"]  # noqa: RUF001
 
 
@@ -33,7 +34,8 @@ def admin(net):
 
 
 def list_people(page):
-    return re.findall(r'<a href="/people/[^"]*">(.*?)</a>', get_section(page, "list"))
+    """Leave out `op`, who is there for the test's own session."""
+    return re.findall(r'<a href="/people/(?!op")[^"]*">(.*?)</a>', get_section(page, "list"))
 
 
 def get_heading(page):
@@ -54,8 +56,26 @@ def test_people_are_shown_as_typed_and_sorted_and_found_without_accents(net, adm
     assert list_people(admin.open("/people")) == SORTED
     for word, index in (("σοφια", 5), ("yilmaz", 2), ("Renée", 3)):
         page = admin.open(f"/people?q={quote(word)}")
-        assert (list_people(page), get_heading(page)) == ([SORTED[index]], "1 of 6 people")
+        assert (list_people(page), get_heading(page)) == ([SORTED[index]], "1 of 7 people")
     assert get_heading(admin.open(f"/people/{quote('zoë')}")) == "Zoë"
+
+
+def test_pages_list_everybody_once_and_keep_the_search(net, admin, monkeypatch):
+    monkeypatch.setattr(people, "ROWS_MAX", 4)
+    for number, name in enumerate(SORTED):
+        make_device(net.atlas, f"pixel-{number}", name)
+    first = admin.open("/people?q=pixel")
+    second = admin.open(html.unescape(re.search(r'href="([^"]*)" rel="next"', first)[1]))
+    assert (list_people(first), list_people(second)) == (SORTED[:4], SORTED[4:])
+    assert (get_heading(second), 'rel="next"' in second) == ("6 of 7 people", False)
+
+
+def test_site_lists_its_people_in_order(net, admin):
+    for number, name in enumerate(SORTED):
+        make_device(net.atlas, f"pixel-{number}", name)
+        allow(net.atlas, name, "photos")
+    section = get_section(admin.open(f"/deployments/{PHOTOS}"), "protection")
+    assert re.findall(r'<li><a href="/people/[^"]*">(.*?)</a>', section) == SORTED
 
 
 def test_look_alike_is_refused_with_the_existing_name(net, admin):
