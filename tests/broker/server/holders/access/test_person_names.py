@@ -54,7 +54,19 @@ def ask(node, request):
 
 
 def invite(node, host, person, **options):
-    ask(node, CreateInvite(host=host, secret_hash=DIGEST, operator="op", person=person, **options))
+    ask(
+        node,
+        CreateInvite(
+            host=host,
+            sans=(),
+            ttl_s=0,
+            rejoin=False,
+            secret_hash=DIGEST,
+            operator="op",
+            person=person,
+            **options,
+        ),
+    )
 
 
 def list_display_names(node):
@@ -64,14 +76,15 @@ def list_display_names(node):
 @pytest.mark.parametrize("route", ROUTES)
 def test_bad_name_is_refused_before_anything_is_made(atlas, route):
     make_device(atlas, "pixel", COMPOSED)
-    head = atlas.broker.ledger.head
+    before = ask(atlas, ListOwners())
     for name in (DECOMPOSED, "renée  dubois"):
         with pytest.raises(ConflictError, match=COMPOSED):
             ROUTES[route](atlas, name)
     for name in ("é" * 41, "an\u200cna"):
         with pytest.raises(MalformedMessageError):
             ROUTES[route](atlas, name)
-    assert atlas.broker.ledger.head == head
+    assert ask(atlas, ListOwners()) == before
+    assert atlas.broker.ledger.list_stored_people() == [COMPOSED.lower()]
     ROUTES[route](atlas, COMPOSED.lower())
 
 
