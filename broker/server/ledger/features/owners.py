@@ -2,6 +2,7 @@
 
 from typing import NamedTuple
 
+from broker.common.units import UnixSeconds
 from broker.server.ledger import sql_common
 from broker.server.ledger.backend import Connection
 from broker.server.ledger.features.site_lists import mark_bundle_if_listed
@@ -38,6 +39,12 @@ _NAMING_RECORDS = """SELECT payload FROM journal WHERE sequence IN (
 _DEVICE_OWNERS = """SELECT o.person, max(o.stamp), max(d.revoked_at) FROM owners o
     JOIN guests d ON d.guest_id = o.credential_id
     WHERE o.person <> '' AND d.use = 'client' AND d.revoked_at IS NOT NULL GROUP BY o.person"""
+_OWNERS = "SELECT credential_id, person, is_unconfirmed FROM owners"
+_DEVICE_IDS = """SELECT label, guest_id FROM guests
+    WHERE revoked_at IS NULL AND owner = '' AND instr(label, ?) > 0"""
+_DEVICE_CERTIFICATES = """SELECT c.guest_id, c.not_after, c.is_current, c.revoked_at
+    FROM guest_certificates c JOIN guests d ON d.guest_id = c.guest_id
+    WHERE d.revoked_at IS NULL AND d.owner = '' ORDER BY c.not_before, c.sequence"""
 _TOKEN_SCOPES = "SELECT scopes FROM tokens WHERE name = ? AND sequence < ?"
 _GRANT_SCOPES = "SELECT scopes FROM dashboard_grants WHERE label = ? AND sequence < ?"
 
@@ -76,6 +83,23 @@ class OwnerQueries(MergeQueries):
     def get_owner(self, credential_id: str) -> OwnerRow | None:
         row = self._fetch_one(_OWNER, (credential_id,))
         return OwnerRow(row[0], bool(row[1])) if row else None
+
+    def list_owners(self) -> dict[str, OwnerRow]:
+        """Return the owner of every credential that has or had one, by its ID."""
+        return {row[0]: OwnerRow(row[1], bool(row[2])) for row in self._fetch_all(_OWNERS)}
+
+    def search_device_ids(self, text: str) -> list[tuple[str, str]]:
+        """Return the label and ID of each active device whose label contains `text`."""
+        return [(row[0], row[1]) for row in self._fetch_all(_DEVICE_IDS, (text,))]
+
+    def list_device_expiries(self) -> dict[str, UnixSeconds]:
+        """Return by guest ID when each device's newest certificate expires, if that is active."""
+        newest = {row[0]: row[1:] for row in self._fetch_all(_DEVICE_CERTIFICATES)}
+        return {
+            guest_id: UnixSeconds(not_after)
+            for guest_id, (not_after, is_current, revoked_at) in newest.items()
+            if is_current and revoked_at is None
+        }
 
     def get_person(self, credential_id: str) -> str:
         """Return the owner's name, or "" if there is none."""
