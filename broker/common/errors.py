@@ -94,11 +94,13 @@ class MeshError(Exception):
         marked_detail: `detail` with its commands, for another message or a person to read.
         marked_hint: The same for `hint`.
         leader: The host that can serve the request instead, if there is one.
+        field: The field of a dashboard form that the error is about, if that is known.
     """
 
     code: ClassVar[ErrorCode]
     retryable: ClassVar[bool] = False
     leader: str = ""
+    field: str = ""
 
     def __init__(
         self,

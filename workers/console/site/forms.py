@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from broker.common.errors import MalformedMessageError
 from broker.wire.api import get_endpoint
-from broker.wire.base import Body
+from broker.wire.base import Body, Reply
 from broker.wire.certificates.guests import RevokeGuest
 from broker.wire.certificates.inventory import CertificateRevocation, HolderKind, RevokeCertificate
 from broker.wire.cluster.failover import CloseMergeConflictReview
@@ -28,7 +28,14 @@ from broker.wire.people.login import BlockPerson, UnblockPerson
 from broker.wire.processes.watchdog import RestartProcess
 from workers.console.endpoints import build_route
 from workers.console.site.render import make_redirect_response
-from workers.shared.httpserver.routes import DecodeBody, HTTPRequest, HTTPResponse, Route
+from workers.console.site.submissions import Submission
+from workers.shared.httpserver.routes import (
+    BrokerRequester,
+    HTTPRequest,
+    HTTPResponse,
+    Route,
+    validate_request,
+)
 
 FIELDS_MAX = 256
 """Leaves room for a checked box for each site."""
@@ -56,6 +63,24 @@ def decode_form(raw: bytes, kind: type[Any]) -> Body:
     except (msgspec.ValidationError, ValueError) as error:
         raise MalformedMessageError(f"form: {error}") from None
     return form
+
+
+def read_submission(raw: bytes, _kind: type[Any]) -> Submission:
+    return Submission(raw, parse_form_fields(raw))
+
+
+async def call_route(route: Route, request: HTTPRequest, broker: BrokerRequester) -> HTTPResponse:
+    """Carry out a form's route. Unlike the API, keep waiting if the connection closes."""
+    if route.serve is not None:
+        return await route.serve(request, broker)
+    assert route.build_request is not None
+    assert issubclass(route.reply, Reply)
+    message = validate_request(route.build_request(request))
+    timeout_ms = route.timeout_ms + (route.defer(request) if route.defer else 0)
+    reply = await broker.ask(
+        message, route.reply, timeout_ms=timeout_ms, request_id=request.request_id
+    )
+    return route.render(reply, request)
 
 
 def parse_form_fields(raw: bytes) -> dict[str, list[str]]:
@@ -139,9 +164,7 @@ def _redirect_to_revoked(reply: CertificateRevocation, _request: HTTPRequest) ->
     return make_redirect_response(f"/certificates?{urlencode(query)}")
 
 
-def adapt_api_route_for_form(
-    api: Route, path: str, redirect_to: str, decode: DecodeBody = decode_form
-) -> Route:
+def adapt_api_route_for_form(api: Route, path: str, redirect_to: str) -> Route:
     """Return a copy of an API route that accepts a form and redirects to `redirect_to`.
 
     A form on the overview says so in its query, and returns there.
@@ -151,6 +174,9 @@ def adapt_api_route_for_form(
         parameters = {name: quote(value, safe="") for name, value in request.parameters.items()}
         if request.query.get("from") == "overview":
             return make_redirect_response("/")
-        return make_redirect_response(redirect_to.format(**parameters))
+        target = redirect_to.format(**parameters)
+        if holder := request.query.get("id"):  # the name may pass to another device or host
+            target += ("&" if "?" in target else "?") + urlencode({"id": holder})
+        return make_redirect_response(target)
 
-    return replace(api, method="POST", path=path, decode=decode, render=redirect_after_submit)
+    return replace(api, method="POST", path=path, decode=decode_form, render=redirect_after_submit)

@@ -3,7 +3,7 @@
 For PEM files, the browser generates the key and sends only a CSR. For PKCS #12, the console
 generates it, and the result page holds both the file and its password. The password protects only
 the saved file: in transit, the key is as private as the connection, which is HTTPS or plain HTTP on
-loopback. The downloads are part of the result page, so nothing is kept here.
+loopback. The downloads are part of the result page, which only `submissions` keeps, for a reload.
 """
 
 import asyncio
@@ -21,6 +21,7 @@ from broker.common.errors import (
     ConflictError,
     FileRejectedError,
     MalformedMessageError,
+    MeshError,
     NotFoundError,
 )
 from broker.common.units import DAY_S
@@ -28,6 +29,8 @@ from broker.wire.base import Body, RedactedRepr
 from broker.wire.certificates import guests
 from broker.wire.certificates.acme import CreateGuestEABCredentials, GuestEABCredentials
 from broker.wire.ids import Text
+from workers.console.site.form_errors import blame
+from workers.console.site.form_markup import KEY_MARKER
 from workers.console.site.page_spec import Content, DashboardPageSpec
 from workers.shared.httpserver.routes import (
     BrokerRequester,
@@ -39,7 +42,6 @@ from workers.shared.httpserver.routes import (
 
 WAYS = {"key": "New key and certificate", "csr": "Sign a CSR", "acme": "ACME credentials"}
 KEY_TYPES: tuple[guests.KeyType, ...] = get_args(guests.KeyType)
-KEY_MARKER = "PRIVATE KEY"
 
 
 class IssueForm(RedactedRepr, Body, frozen=True):
@@ -90,7 +92,10 @@ async def _issue(request: HTTPRequest, broker: BrokerRequester) -> Content:
     caller = request.caller
     form = replace(form, label=form.label.lower())
     if not form.label:
-        raise MalformedMessageError("the device needs a name", hint="enter one, such as printer")
+        raise blame(
+            "label",
+            MalformedMessageError("the device needs a name", hint="enter one, such as printer"),
+        )
     await _require_explicit_server_names(broker, form)
     if form.way == "acme":
         return await _create_acme_credentials(broker, form, caller)
@@ -113,14 +118,17 @@ async def _issue(request: HTTPRequest, broker: BrokerRequester) -> Content:
 
 def _read_csr(form: IssueForm) -> bytes:
     if form.way == "key" and not form.csr:
-        raise MalformedMessageError(
-            "the browser did not generate a key", hint="enable JavaScript, or choose PKCS #12"
+        hint = "enable JavaScript, or choose PKCS #12"
+        raise blame(
+            "format", MalformedMessageError("the browser did not generate a key", hint=hint)
         )
     if KEY_MARKER in form.csr:
-        raise FileRejectedError(
-            "the text contains a private key", hint="paste only the CERTIFICATE REQUEST block"
-        )
-    return load_pki_file(form.csr.encode(), "the CSR field").request()
+        hint = "paste only the CERTIFICATE REQUEST block"
+        raise blame("csr", FileRejectedError("the text contains a private key", hint=hint))
+    try:
+        return load_pki_file(form.csr.encode(), "the CSR field").request()
+    except MeshError as error:
+        raise blame("csr", error) from None
 
 
 async def _require_explicit_server_names(broker: BrokerRequester, form: IssueForm) -> None:
@@ -135,10 +143,11 @@ async def _require_explicit_server_names(broker: BrokerRequester, form: IssueFor
     except NotFoundError:
         requested = formats.get_csr_names(_read_csr(form)) if form.way == "csr" else ()
         suggestion = f"; the CSR asks for {' '.join(requested)}" if requested else ""
-        raise ConflictError(
+        error = ConflictError(
             f"{form.label} needs at least one DNS name or IP address{suggestion}",
             hint="enter the names under which clients reach it",
-        ) from None
+        )
+        raise blame("names", error) from None
 
 
 async def _issue_pkcs12(broker: BrokerRequester, form: IssueForm, caller: Caller) -> Content:

@@ -5,6 +5,7 @@ from typing import Any
 
 import msgspec
 
+from broker.common import folding
 from broker.wire.base import Body
 from workers.shared.httpserver.routes import (
     BrokerRequester,
@@ -30,8 +31,7 @@ SEARCH = StrQueryParameter(name="q", summary="Only the rows that contain each of
 
 
 def matches_search(request: HTTPRequest, *cells: str) -> bool:
-    row = " ".join(cells).lower()
-    return all(word in row for word in request.query.get(SEARCH.name, "").lower().split())
+    return folding.matches(request.query.get(SEARCH.name, ""), *cells)
 
 
 class DashboardPageSpec(msgspec.Struct, frozen=True, kw_only=True):
@@ -49,8 +49,8 @@ class DashboardPageSpec(msgspec.Struct, frozen=True, kw_only=True):
             a pointer to the primary instead.
         feature: What must be turned on for the navigation to list the page.
         form: If set, the page is the result of posting this form.
-        retry: The page with that form. If `compose` raises a `MeshError`, it is shown again, with
-            the error and what the operator entered.
+        retry: The page with that form, if it needs the decoded form to show an error. By default,
+            an error is shown on the page from which the form was posted.
     """
 
     path: str

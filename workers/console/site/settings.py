@@ -9,6 +9,7 @@ from broker.wire.console_api import CreateInviteBody, InviteCreated
 from broker.wire.hosts.enrollment import InviteListView, ListInvites
 from broker.wire.people.tokens import ListTokens, TokensView
 from workers.console import unreplicated
+from workers.console.dashboard_auth import SessionCaller
 from workers.console.site.forms import decode_form
 from workers.console.site.page_spec import Content, DashboardPageSpec, NonJSONReplyPlaceholder
 from workers.console.site.render import TemplateRenderer
@@ -63,7 +64,8 @@ def build_create_invite_route(create: routes.Serve, renderer: TemplateRenderer) 
     async def serve(
         request: routes.HTTPRequest, broker: routes.BrokerRequester
     ) -> routes.HTTPResponse:
-        request = replace(request, caller=replace(request.caller, by_page=True))
+        by_page = isinstance(request.caller, SessionCaller)
+        request = replace(request, caller=replace(request.caller, by_page=by_page))
         created = msgspec.json.decode((await create(request, broker)).body, type=InviteCreated)
         content = {"created": created, "unreplicated": unreplicated.get_warning()}
         return renderer.render("invite.html", content, CREATED)

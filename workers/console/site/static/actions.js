@@ -8,6 +8,12 @@ for (const field of document.querySelectorAll('input[name="browser_key"]')) {
   field.value = localStorage.getItem("browser-key") ?? "";
 }
 
+// After Back, a form is a new submission, also if the browser has kept the page.
+window.addEventListener("pageshow", ({ persisted }) => {
+  if (!persisted) return;
+  for (const field of document.querySelectorAll('input[name="form_token"]')) field.value += "0";
+});
+
 for (const element of document.querySelectorAll("[data-needs-script]")) element.hidden = false;
 document.addEventListener("click", async ({ target }) => {
   if (!target.matches("[data-copy]")) return;
@@ -74,18 +80,36 @@ async function issueWithBrowserKey(form) {
   const link = result.getElementById("key");
   const error = result.getElementById("error");
   if (!link && !error) throw new Error(result.querySelector("h1")?.textContent ?? response.statusText);
-  if (!link) return showError(...error.childNodes);
+  if (!link) {
+    form.elements.form_token.value = result.querySelector('[name="form_token"]').value;
+    return showError(result.querySelector("[aria-invalid]")?.name, ...error.childNodes);
+  }
   link.href = URL.createObjectURL(new Blob([key], { type: "application/octet-stream" }));
   link.parentElement.hidden = false;
   document.querySelector("main").replaceChildren(...result.querySelector("main").childNodes);
   window.scrollTo(0, 0);
 }
 
-function showError(...content) {
+// Show an error beside the field with this name, or else at the top of the form.
+function showError(name, ...content) {
   const notice = document.getElementById("error");
+  const field = issueForm.querySelector(`label [name="${name}"]`);
+  clearError();
   notice.replaceChildren(...content);
   notice.hidden = false;
-  notice.scrollIntoView({ block: "nearest" });
+  notice.tabIndex = -1;
+  if (field) field.closest("label").after(notice);
+  else issueForm.prepend(notice);
+  field?.setAttribute("aria-invalid", "true");
+  field?.setAttribute("aria-describedby", "error");
+  (field ?? notice).focus();
+}
+
+function clearError() {
+  document.getElementById("error").hidden = true;
+  const field = issueForm.querySelector("[aria-invalid]");
+  field?.removeAttribute("aria-invalid");
+  field?.removeAttribute("aria-describedby");
 }
 
 const issueForm = document.getElementById("issue");
@@ -93,12 +117,12 @@ issueForm?.addEventListener("submit", async (event) => {
   const { format, csr } = issueForm.elements;
   if (csr?.value.includes("PRIVATE KEY")) {
     event.preventDefault();
-    showError("This text contains a private key, and was not sent. Paste only the CERTIFICATE REQUEST block.");
+    showError("csr", "This text contains a private key, and was not sent. Paste only the CERTIFICATE REQUEST block.");
   } else if (format?.value === "pem") {
     event.preventDefault();
     const button = issueForm.querySelector("button");
     button.disabled = true;
-    await issueWithBrowserKey(issueForm).catch((error) => showError(`The request failed: ${error.message}`));
+    await issueWithBrowserKey(issueForm).catch((error) => showError("", `The request failed: ${error.message}`));
     button.disabled = false;
   }
 });
@@ -111,7 +135,7 @@ document.getElementById("csr-file")?.addEventListener("change", async ({ target 
   const bytes = new Uint8Array(await target.files[0].slice(0, CSR_BYTES_MAX).arrayBuffer());
   const text = new TextDecoder(bytes[0] === 0xff ? "utf-16le" : "utf-8").decode(bytes);
   const [block] = text.match(/-----BEGIN (NEW )?CERTIFICATE REQUEST-----[^-]*-----END [A-Z ]+-----/) ?? [];
-  if (!block && !looksLikeDERRequest(bytes)) return showError("This file contains no certificate signing request.");
+  if (!block && !looksLikeDERRequest(bytes)) return showError("csr", "This file contains no certificate signing request.");
   issueForm.elements.csr.value = block ?? encodePEM("CERTIFICATE REQUEST", bytes);
-  document.getElementById("error").hidden = true;
+  clearError();
 });

@@ -19,14 +19,18 @@ function showStatus(text, lost) {
   statusLabel.classList.toggle("lost", lost);
 }
 
-// Do not replace a region in which the user is typing, has scrolled up or has expanded something.
+// Do not replace a region in which the user is typing, has scrolled up, has expanded something or
+// is reading an error.
 function isInUse(region) {
   const focused = document.activeElement;
   const typing = region.contains(focused) && focused.matches("input, select, textarea, button:not([data-copy]), summary");
   const changed = [...region.querySelectorAll("input, textarea")].some((element) => element.value !== element.defaultValue || element.checked !== element.defaultChecked);
   const reading = [...region.querySelectorAll(".tail")].some((element) => element.scrollTop < -1);
-  return typing || changed || reading || region.querySelector("details[open]") !== null;
+  return typing || changed || reading || region.querySelector("details[open], #error:not([hidden])") !== null;
 }
+
+// Every rendering gives the forms a new token, which is no reason to replace them.
+const withoutTokens = (region) => region.outerHTML.replaceAll(/<input type="hidden" name="form_token"[^>]*>/g, "");
 
 function replaceRegion(old, now) {
   const link = old.contains(document.activeElement) ? document.activeElement.getAttribute("href") : null;
@@ -77,7 +81,7 @@ function setStaleness(staleness) {
 async function updatePage() {
   let response, text;
   try {
-    response = await fetch(location.href, { signal: isPerishable() ? AbortSignal.timeout(CONFIRM_MS) : null });
+    response = await fetch(document.body.dataset.url ?? location.href, { signal: isPerishable() ? AbortSignal.timeout(CONFIRM_MS) : null });
     text = await response.text();
   } catch {
     setStaleness("lost");
@@ -91,7 +95,7 @@ async function updatePage() {
   announceNewRequests(fresh);
   for (const old of document.querySelectorAll("[data-live]")) {
     const now = fresh.getElementById(old.id);
-    if (now && now.outerHTML !== old.outerHTML && !isInUse(old)) replaceRegion(old, now);
+    if (now && withoutTokens(now) !== withoutTokens(old) && !isInUse(old)) replaceRegion(old, now);
   }
   document.title = fresh.title;
 }
@@ -149,7 +153,8 @@ for (const form of document.querySelectorAll("form[data-auto]")) {
   form.addEventListener("input", ({ target }) => {
     const output = form.querySelector(`output[for="${target.id}"]`);
     if (output) output.textContent = `${target.value} ${target.value === "1" ? target.dataset.one : target.dataset.many}`;
-    history.replaceState(null, "", `?${new URLSearchParams(new FormData(form))}`);
+    delete document.body.dataset.url;
+    history.replaceState(null, "", `${new URL(form.action).pathname}?${new URLSearchParams(new FormData(form))}`);
     refreshSoon();
   });
 }
