@@ -53,6 +53,8 @@ def find_field(error: MeshError, typed: Mapping[str, Sequence[str]]) -> str:
     """Return the field that was blamed, or the one with the longest text that the error quotes."""
     if error.field or to_http_error(error).status not in INPUT_STATUSES:
         return error.field
+    if "person" in typed and error.detail.startswith("there is already a person"):
+        return "person"
     said = " ".join((error.detail, *error.names)).casefold()
     quoted = [
         (len(text), name)
