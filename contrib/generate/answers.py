@@ -33,6 +33,7 @@ from broker.wire import command_spans, console_api, node
 from broker.wire.authority import ca, cross_sign_and_migrate, policy, rollover
 from broker.wire.authority import key_slots as slot
 from broker.wire.certificates import acme, guests, inventory, phone_link
+from broker.wire.certificates.deployments import SiteVisit
 from broker.wire.cluster import audit, backup, backup_copies
 from broker.wire.cluster import failover as standby
 from broker.wire.cluster import failover_probes as failover
@@ -303,7 +304,8 @@ ANSWERS: dict[str, Shape] = {
         dict.fromkeys(("refusal", "add_command"), make_optional_field_type(str))
         | SITES
         | {"resolution": list[NameResolution], "admitted": list[str] | None}
-        | {"site_state": str, "site_caveats": list[str]},
+        | {"site_state": str, "site_caveats": list[str]}
+        | {"visit": SiteVisit | None, "ways_around": list[Problem]},
     ),
     "cert-dns": (
         None,

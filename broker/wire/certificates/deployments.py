@@ -11,7 +11,7 @@ from broker.wire.base import Body, Reply, Request
 from broker.wire.certificates.local_names import AnnouncedNames
 from broker.wire.command_spans import Commands, Marked
 from broker.wire.hosts.replacement import ServiceSetup
-from broker.wire.monitoring.problems import Action, HealthProblem, build_action
+from broker.wire.monitoring.problems import Action, HealthProblem, Problem, build_action
 from broker.wire.people.ssh_trust import ALLOW_MAX, AllowedRole, SSHHostReport
 from broker.wire.revocation.site_reports import InspectionReport, SiteTests
 
@@ -130,7 +130,8 @@ class DeploymentReport(Body, frozen=True, omit_defaults=True):
 
     `parts` is null unless `detail` includes a remedy. It is also null from an older node, or if
     there is no room for it. `needs_restart` means that the new files are in place, and nothing asks
-    the service to load them.
+    the service to load them. `is_usable` means that the last test of its site reached the
+    application. An older node tests no site.
     """
 
     label: ids.Host
@@ -156,6 +157,7 @@ class DeploymentReport(Body, frozen=True, omit_defaults=True):
     answered: ids.Hex = ""
     parts: DetailParts | None = None
     needs_restart: bool = False
+    is_usable: bool = False
 
     @property
     def remedy(self) -> str:
@@ -291,6 +293,17 @@ DeploymentState = ids.DeploymentState
 PROBLEM_STATES = frozenset({"waiting", "stale", "failed", "expired", "revoked"})
 
 
+class SiteVisit(Body, frozen=True):
+    """Whether a visitor whom a site admits gets its application, or null if that is not known.
+
+    If not, `problem` is the cause, and `step` may say what to set.
+    """
+
+    is_usable: bool | None
+    problem: ids.Text = ""
+    step: ids.Text = ""
+
+
 class Deployment(Body, frozen=True):
     """One certificate that a host deploys: its own, a service's, or its SSH host certificate.
 
@@ -335,6 +348,10 @@ class Deployment(Body, frozen=True):
     site_caveats: tuple[ids.Text, ...] = ()
     is_backend_unverified: bool = False
     """Its site accepts any certificate from its HTTPS backend."""
+    visit: SiteVisit | None = None
+    """Set for a site from `--backend`, in the list of a single host."""
+    ways_around: tuple[Problem, ...] = ()
+    """The ways around its guard that an inspection has found, in the list of a single host."""
 
     marked_hint = Marked("hint")
     marked_advice = Marked("advice")
@@ -385,6 +402,17 @@ class DeploymentsView(Reply, frozen=True, tag="deployments-view"):
 def judge_report(report: DeploymentReport | SSHHostReport) -> DeploymentState:
     """Return the state that a host has reported. The reader adds expiry and revocation."""
     return report.verdict or _infer_legacy_state(report)[0]
+
+
+def judge_visit(report: DeploymentReport, state: str) -> SiteVisit | None:
+    """Return None without a site from `--backend`. `state` is the one that the reader has found."""
+    if report.setup is None or not report.setup.backend or report.setup.kept:
+        return None
+    if state == "expired":
+        return SiteVisit(is_usable=False, problem="its certificate has expired")
+    if report.is_down:
+        return SiteVisit(is_usable=False, problem=report.fault, step=report.remedy)
+    return SiteVisit(is_usable=True if report.is_usable and state == "served" else None)
 
 
 def is_service_down(report: DeploymentReport) -> bool:

@@ -107,11 +107,25 @@ class GuestsView(Reply, frozen=True, tag="guests-view"):
     "Get a device or service, and its certificates.",
     scope="read",
     path={"name": "label"},
+    fixed={"guest_id": ""},
 )
 class GetGuest(APIRequest["GuestView"], frozen=True, tag="get-guest"):
-    """Get one guest, even if it was revoked."""
+    """Get one guest, even if it was revoked. `guest_id` selects among the label's holders."""
 
     label: Host
+    guest_id: Hex = ""
+
+
+class GetLastOwner(Request, frozen=True, tag="get-last-owner"):
+    """Get the person who owned a device when it was revoked."""
+
+    guest_id: Hex
+
+
+class LastOwner(Reply, frozen=True, tag="last-owner"):
+    """`person` is empty if the device had no owner."""
+
+    person: Text
 
 
 @with_schema_name("GuestClient")
@@ -297,7 +311,8 @@ class RevokeGuest(APIRequest[Ack], frozen=True, tag="revoke-guest"):
     With `serial`, only that certificate is revoked. With `account` (an ID or a unique prefix), only
     that ACME account and the certificates that it ordered are. With `compromised`, the keys of the
     revoked certificates are never certified again. With `force`, only a holder of this label that
-    the CA has lost is revoked.
+    the CA has lost is revoked. With `guest_id`, only that holder of the label is, and never one
+    that has replaced it.
     """
 
     label: Host
@@ -308,6 +323,7 @@ class RevokeGuest(APIRequest[Ack], frozen=True, tag="revoke-guest"):
     compromised: bool = False
     force: bool = False
     dry_run: bool = False
+    guest_id: Hex = ""
 
 
 @endpoint(

@@ -44,7 +44,7 @@ class CertificateListEntry(Body, frozen=True):
     `state` is `active`, `superseded`, `revoked` or `expired`. For an active SSH host
     certificate, `served` is what its host reports about sshd: `served`, `stale` or `unverified`.
     `deployed` says whether a member or service uses this certificate, and is null if its host has
-    not reported that.
+    not reported that. `holder_id` tells apart holders that have had the same name.
     """
 
     serial: Hex
@@ -59,6 +59,7 @@ class CertificateListEntry(Body, frozen=True):
     reason: Text = ""
     served: Text = ""
     deployed: bool | None = None
+    holder_id: Text = ""
 
 
 class ListCertificates(Request, frozen=True, tag="list-certificates"):

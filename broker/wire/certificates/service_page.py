@@ -44,6 +44,13 @@ class ServiceAlert(Body, frozen=True):
     is_fault: bool
 
 
+class PendingApproval(Body, frozen=True):
+    """A service's request for names, which waits for an operator."""
+
+    approval_id: ids.Hex
+    names: tuple[ids.Text, ...]
+
+
 class ServiceView(Reply, frozen=True, tag="service-view"):
     """One service. `sites` is null if its host does not report them.
 
@@ -59,6 +66,7 @@ class ServiceView(Reply, frozen=True, tag="service-view"):
     renewal: RequestedRenewal | None = None
     obstacle: ids.Text = ""
     networks: tuple[ids.Text, ...] | None = None
+    approval: PendingApproval | None = None
 
 
 class GetSiteTrust(Request, frozen=True, tag="get-site-trust"):

@@ -59,11 +59,17 @@ class MembersView(Reply, frozen=True, tag="members-view"):
     next_after: ids.Text = ""
 
 
-@endpoint("GET /v1/members/{host}", "Get a host and its certificates.", scope="read")
+@endpoint(
+    "GET /v1/members/{host}",
+    "Get a host and its certificates.",
+    scope="read",
+    fixed={"member_id": ""},
+)
 class GetMember(APIRequest["MemberView"], frozen=True, tag="get-member"):
-    """Get one member by host name."""
+    """Get one member by host name, or the one with `member_id`, whatever its name is now."""
 
     host: ids.Host
+    member_id: ids.Hex = ""
 
 
 @with_schema_name("CertificateLine")
@@ -100,6 +106,13 @@ class GrantedDomain(Body, frozen=True):
     left: ids.Count = TAKEN_NAMES_MAX
 
 
+class Namesake(Body, frozen=True):
+    """Another member that has, or had, the same host name. It is active without `revoked_at`."""
+
+    member_id: ids.Hex
+    revoked_at: ids.UnixSeconds | None = None
+
+
 class MemberView(Reply, frozen=True, tag="member-view"):
     """One member with its certificates, newest first, and the reusable invite that enrolled it.
 
@@ -117,6 +130,7 @@ class MemberView(Reply, frozen=True, tag="member-view"):
     predecessor: tuple[ReplacementStep, ...] = ()
     alert_secrets: KnownAlertSecrets = KnownAlertSecrets()
     below: tuple[GrantedDomain, ...] = ()
+    namesakes: tuple[Namesake, ...] = ()
 
 
 @endpoint(
@@ -130,7 +144,8 @@ class RevokeMember(APIRequest["RevocationAnswer"], frozen=True, tag="revoke-memb
 
     `stolen` reports a theft, even of a revoked host, as do the reasons `stolen` and `key
     compromise`. With `replaced`, the request is about the revoked key holder that had this name
-    before a restore or a re-enrollment, and the present host stays.
+    before a restore or a re-enrollment, and the present host stays. With `member_id`, only that
+    holder of the name is revoked, and never one that has replaced it.
     """
 
     host: ids.Host
@@ -139,6 +154,7 @@ class RevokeMember(APIRequest["RevocationAnswer"], frozen=True, tag="revoke-memb
     dry_run: bool = False
     stolen: bool = False
     replaced: bool = False
+    member_id: ids.Hex = ""
 
 
 class RevocationAnswer(Reply, frozen=True, tag="revocation-answer"):
@@ -178,11 +194,13 @@ class RevocationAnswer(Reply, frozen=True, tag="revocation-answer"):
     "GET /v1/members/{host}/reach",
     "List the hosts that do and do not yet enforce a host's revocation.",
     scope="read",
+    fixed={"member_id": ""},
 )
 class GetRevocationPropagation(APIRequest[RevocationAnswer], frozen=True, tag="get-reach"):
     """Check which nodes enforce an earlier revocation. The reply is a `RevocationAnswer`."""
 
     host: ids.Host
+    member_id: ids.Hex = ""
 
 
 @endpoint(

@@ -74,8 +74,11 @@ class InspectionReport(Body, frozen=True, omit_defaults=True):
     def openings(self) -> tuple[SiteFault, ...]:
         return tuple(fault for fault in self.faults if fault.code in OPENINGS)
 
+    def list_openings(self, service: str) -> tuple[SiteFault, ...]:
+        return tuple(fault for fault in self.openings if fault.is_cut or service in fault.services)
+
     def is_open(self, service: str) -> bool:
-        return any(fault.is_cut or service in fault.services for fault in self.openings)
+        return bool(self.list_openings(service))
 
 
 def fit_results(results: Mapping[str, str]) -> dict[str, str]:

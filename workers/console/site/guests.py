@@ -4,13 +4,16 @@ from urllib.parse import quote
 
 from msgspec.structs import replace
 
+from broker.common.errors import ConflictError, NotFoundError
 from broker.wire.certificates.deployments import DeploymentsView, ListDeployments
 from broker.wire.certificates.guests import (
     PROBE_PROBLEMS,
     GetGuest,
+    GetLastOwner,
     GuestListEntry,
     GuestsView,
     GuestView,
+    LastOwner,
     ListGuests,
     get_service_name,
 )
@@ -55,18 +58,23 @@ async def _build_guests_page_context(request: HTTPRequest, broker: BrokerRequest
 async def _build_guest_page_context(
     request: HTTPRequest, broker: BrokerRequester
 ) -> Content | HTTPResponse:
-    view = await broker.ask(validate_request(GetGuest(request.parameters["name"])), GuestView)
+    view = await _fetch_selected(request, broker)
     guest = view.guest
     owner = None
-    if guest.state == "active" and not guest.host:
+    successor = None
+    if guest.state == "revoked":
+        owner = await _find_last_owner(request, broker, guest)
+        successor = await _find_successor(broker, guest)
+    elif not guest.host:
         owner = await find_owner(request, broker, AccessKind.DEVICE, guest.label)
-    elif guest.state == "active" and await _is_reported(guest, broker):
+    elif await _is_reported(guest, broker):
         name = quote(f"{get_service_name(guest.label)}@{guest.host}")
         return make_redirect_response(f"/deployments/{name}")
     return {
         "view": view,
         "guest": guest,
         "person": owner,
+        "successor": successor,
         "has_grant": guest.state == "active" and await has_dashboard_grant(broker, guest.label),
         "entered": get_entered_owner(request),
         "section": "/deployments" if guest.host else "/guests",
@@ -74,7 +82,34 @@ async def _build_guest_page_context(
     }
 
 
+async def _fetch_selected(request: HTTPRequest, broker: BrokerRequester) -> GuestView:
+    """Return the guest with the URL's `id`, or without one, the label's latest holder."""
+    question = GetGuest(request.parameters["name"], request.query.get("id", ""))
+    view = await broker.ask(validate_request(question), GuestView)
+    if question.guest_id not in {"", view.guest.guest_id}:  # an older primary goes by the label
+        raise NotFoundError(
+            f"the primary cannot show an earlier {question.label}", hint="upgrade the primary"
+        )
+    return view
+
+
+async def _find_last_owner(
+    request: HTTPRequest, broker: BrokerRequester, guest: GuestListEntry
+) -> str | None:
+    if request.caller.lacks_admin_scope:
+        return None
+    return (await broker.ask(GetLastOwner(guest.guest_id), LastOwner)).person or None
+
+
+async def _find_successor(broker: BrokerRequester, guest: GuestListEntry) -> GuestListEntry | None:
+    latest = (await broker.ask(GetGuest(guest.label), GuestView)).guest
+    return latest if latest.state == "active" else None
+
+
 async def _set_owner(request: HTTPRequest, broker: BrokerRequester) -> Content | HTTPResponse:
+    guest = (await _fetch_selected(request, broker)).guest
+    if guest.state == "revoked":  # the change goes by the label, which may have a new holder
+        raise ConflictError(f"{guest.label} was revoked, so it got no owner")
     await set_owner(request, broker, AccessKind.DEVICE, request.parameters["name"])
     return await _build_guest_page_context(request, broker)
 

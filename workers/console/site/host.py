@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from broker.common.display.domain_grants import describe_domain
 from broker.common.display.reporters import describe_known_secrets
-from broker.common.errors import MalformedMessageError
+from broker.common.errors import ConflictError, MalformedMessageError
 from broker.wire.base import Body
 from broker.wire.certificates.deployments import DeploymentsView, ListDeployments
 from broker.wire.hosts import roster as wire
@@ -23,14 +23,25 @@ from workers.shared.httpserver.routes import (
 )
 
 
+async def _fetch_selected(request: HTTPRequest, broker: BrokerRequester) -> wire.MemberView:
+    """Return the member with the URL's `id`, or without one, the name's latest holder."""
+    question = wire.GetMember(request.parameters["host"], request.query.get("id", ""))
+    return await broker.ask(validate_request(question), wire.MemberView)
+
+
+async def _get_name_to_change(request: HTTPRequest, broker: BrokerRequester) -> str:
+    """A change goes by the name, which may have passed to another host since the page was shown."""
+    member = (await _fetch_selected(request, broker)).member
+    if member.state == "revoked":
+        raise ConflictError(f"{member.host} was revoked, so nothing was changed")
+    return member.host
+
+
 async def _build_member_page_context(request: HTTPRequest, broker: BrokerRequester) -> Content:
-    view = await broker.ask(wire.GetMember(host=request.parameters["host"]), wire.MemberView)
+    view = await _fetch_selected(request, broker)
     is_revoked = view.member.state == "revoked"
-    revocation_status = (
-        await broker.ask(wire.GetRevocationPropagation(view.member.host), wire.RevocationAnswer)
-        if is_revoked
-        else None
-    )
+    reach = wire.GetRevocationPropagation(view.member.host, view.member.member_id)
+    revocation_status = await broker.ask(reach, wire.RevocationAnswer) if is_revoked else None
     listed = (
         DeploymentsView(())
         if is_revoked
@@ -39,6 +50,7 @@ async def _build_member_page_context(request: HTTPRequest, broker: BrokerRequest
     return {
         "member": view.member,
         "certificates": view.certificates,
+        "namesakes": view.namesakes,
         "reach": revocation_status,
         "ca_key": view.ca_key,
         "known_secrets": describe_known_secrets(view.member.host, view.alert_secrets),
@@ -53,7 +65,7 @@ async def _build_member_page_context(request: HTTPRequest, broker: BrokerRequest
 
 
 async def _set_owner(request: HTTPRequest, broker: BrokerRequester) -> HTTPResponse:
-    host = request.parameters["host"]
+    host = await _get_name_to_change(request, broker)
     await set_owner(request, broker, AccessKind.HOST, host)
     return make_redirect_response(f"/members/{quote(host, safe='')}")
 
@@ -68,7 +80,8 @@ async def _add_member_names(request: HTTPRequest, broker: BrokerRequester) -> Co
     names = request.get_typed_body(MemberNamesForm).names
     if not names:
         raise MalformedMessageError("no name was entered", hint="enter a DNS name or IP address")
-    change = wire.ChangeMemberSANs(request.parameters["host"], names, (), request.caller.operator)
+    host = await _get_name_to_change(request, broker)
+    change = wire.ChangeMemberSANs(host, names, (), request.caller.operator)
     await broker.ask(validate_request(change), wire.MemberView)
     return {**await _build_member_page_context(request, broker), "entered": (), "added": names}
 

@@ -35,8 +35,11 @@ async def _build_page_context(request: HTTPRequest, broker: BrokerRequester) -> 
         return matches_search(request, host.host, host.role, host.address, state, *host.sans)
 
     hosts = sorted((host for host in view.members if host.state != "revoked"), key=rank)
+    revoked = [host for host in view.members if host.state == "revoked"]
+    is_search = bool(request.query.get(SEARCH.name, "").strip())
     return {
-        "hosts": list(filter(matches, hosts)),
+        "hosts": list(filter(matches, hosts + revoked if is_search else hosts)),
+        "revoked_count": 0 if is_search else len(revoked),
         "states": Counter(host.state for host in hosts),
         "troubled": troubled,
         "next_after": view.next_after,

@@ -7,6 +7,7 @@ from urllib.parse import quote
 
 from msgspec.structs import replace
 
+from broker.common.display import site_visit
 from broker.common.errors import NotFoundError, NotPrimaryError
 from broker.common.units import BACKDATE_S
 from broker.wire.base import Ack
@@ -52,8 +53,10 @@ async def _show(request: HTTPRequest, broker: BrokerRequester) -> Content:
     listed = next((one for one in (lists.sites if lists else ()) if one.site == name), None)
     if listed and request.caller.lacks_admin_scope:
         listed = replace(listed, admitted=())
+    visit = view.deployment.visit
     return {
         "view": view,
+        "visit": site_visit.describe(visit, view.deployment.host) if visit else None,
         "knows_sites": lists is not None,
         "listed": listed,
         "entry": view.deployment,

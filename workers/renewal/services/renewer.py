@@ -91,6 +91,7 @@ class ServiceRenewer:
         self._status = read_status(directory, label)
         self._unusable: reports.Fault | None = None
         self._is_untested = False
+        self._is_usable = False
         self.unsaved_report: DeploymentReport | None = None
         is_requested = self._status.request_id != request.request_id
         kind = Request.RENEW if request.renew else Request.ADD
@@ -245,16 +246,17 @@ class ServiceRenewer:
 
         This only goes into the report, so it cannot fail or roll back a deployment.
         """
-        before = (self._unusable, self._is_untested)
+        before = (self._unusable, self._is_untested, self._is_usable)
         backend = self._config.backend
         verdict = verdicts.read(self._label, backend) if backend else None
         self._is_untested = bool(verdict and verdict.untested)
+        self._is_usable = bool(verdict and not verdict.untested and not verdict.is_unusable)
         self._unusable = None
         if verdict and verdict.is_unusable:
             self._unusable = reports.Fault(
                 "waiting", "", verdict.problem, is_down=True, hint=verdict.step
             )
-        return (self._unusable, self._is_untested) != before
+        return (self._unusable, self._is_untested, self._is_usable) != before
 
     def _wake_tasks(self, trust_stats: tuple[str, ...], fraction: float) -> None:
         if fraction != self._fraction:
@@ -463,7 +465,12 @@ class ServiceRenewer:
             report = replace(report, verdict="installed", is_unverified=True)
         answered = self._status.report.answered if is_probing else self._asked_id
         status = ServiceStatus(
-            replace(report, sites=self._sites.list_reports(), answered=answered),
+            replace(
+                report,
+                sites=self._sites.list_reports(),
+                answered=answered,
+                is_usable=self._is_usable,
+            ),
             self._command.request_id,
             self._supplier.wants_names,
             self._supplier.awaits_approval(),

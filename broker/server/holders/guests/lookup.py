@@ -5,6 +5,7 @@ from broker.common.sentences import Command
 from broker.common.text import abbreviate_list
 from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.rows import GuestRow
+from broker.wire.certificates.guests import get_service_name
 
 
 def find(ledger: Ledger, label: str) -> GuestRow | None:
@@ -17,6 +18,15 @@ def find(ledger: Ledger, label: str) -> GuestRow | None:
         return guest
     guest = ledger.find_latest_guest_by_label(service)
     return guest if guest is not None and guest.host_id == member.member_id else None
+
+
+def get_by_id(ledger: Ledger, label: str, guest_id: str) -> GuestRow:
+    """Return one particular holder of a label, whether active or revoked."""
+    guest = ledger.get_guest(guest_id)
+    if guest is None or guest.service != get_service_name(label):
+        error = build_not_found_error(label)
+        raise NotFoundError(f"{error.detail} with the ID {guest_id}", hint=error.marked_hint)
+    return guest
 
 
 def build_not_found_error(label: str) -> NotFoundError:

@@ -111,6 +111,7 @@ _LATEST_OF_HOST = f"""SELECT {_MEMBER} FROM members m WHERE m.member_id = (
     SELECT n.member_id FROM members n WHERE n.host = ? AND NOT EXISTS (
         SELECT 1 FROM members o WHERE o.host = n.host
             AND max(o.sequence, o.name_sequence) > max(n.sequence, n.name_sequence)))"""
+_ALL_OF_HOST = f"SELECT {_MEMBER} FROM members m WHERE m.host = ? ORDER BY m.sequence DESC LIMIT ?"
 _BY_ID = f"SELECT {_MEMBER} FROM members m WHERE m.member_id = ?"
 # Names are ASCII without quotes, so searching the JSON for the quoted name is exact.
 _BY_SAN_TEXT = f"SELECT {_MEMBER} FROM members m WHERE m.state = 'active' AND instr(m.sans, ?1) > 0"
@@ -196,6 +197,10 @@ class RosterQueries(HostNameHistoryQueries):
     def find_latest_member_by_host(self, host: str) -> MemberRow | None:
         """Return the latest member to hold this name, whether active or revoked."""
         return self._fetch_row(MemberRow, _LATEST_OF_HOST, (host,))
+
+    def list_members_by_host(self, host: str, limit: int) -> list[MemberRow]:
+        """Return the active and revoked members with this name, the latest to join first."""
+        return self._fetch_rows(MemberRow, _ALL_OF_HOST, (host, limit))
 
     def member(self, member_id: str) -> MemberRow | None:
         """Return a member, whether active or revoked."""

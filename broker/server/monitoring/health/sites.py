@@ -38,6 +38,14 @@ def iter_problems(node: NodeState) -> Iterator[Problem]:
             yield from _iter_of_host(node, member.host, report)
 
 
+def list_ways_around(
+    node: NodeState, host: str, report: InspectionReport, service: str
+) -> tuple[Problem, ...]:
+    """Return the problems through which somebody can avoid the guard of one service."""
+    openings = InspectionReport(faults=report.list_openings(service))
+    return tuple(islice(_iter_of_host(node, host, openings), len(OPENINGS)))
+
+
 def _iter_of_host(node: NodeState, host: str, report: InspectionReport) -> Iterator[Problem]:
     seen = set()
     for fault in report.faults:

@@ -8,6 +8,7 @@ from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
 from broker.server.monitoring.status.state import StatusState
 from broker.wire.base import Ack
+from broker.wire.certificates.deployments import DeploymentReport, judge_report
 from broker.wire.ids import Service
 from broker.wire.monitoring import checklist as wire
 
@@ -29,12 +30,17 @@ def get_checklist(
     has_standby = len(ledger.list_ca_key_holders()) > 1
     copies = copy_status.describe(status.backups, caller.now)
     steps: dict[wire.FirstStep, bool] = {
-        "service": any(r.serial for _, row in node.deployments.items() for r in row.reports),
+        "service": any(_works(r) for _, row in node.deployments.items() for r in row.reports),
         "trust": bool(settings.listen.http),
         "alerts": bool(settings.notify.configured_target_names),
         "copy": has_standby or backup_copies.has_usable(copies),
     }
     return wire.ChecklistView({} if all(steps.values()) else steps)
+
+
+def _works(report: DeploymentReport) -> bool:
+    has_server_certificate = bool(report.serial) and not report.is_client
+    return has_server_certificate and judge_report(report) in {"served", "installed"}
 
 
 @handler(by=Service.CONSOLE)

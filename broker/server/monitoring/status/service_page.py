@@ -28,6 +28,7 @@ from broker.wire.certificates.deployments import (
     ListDeployments,
     SiteReport,
 )
+from broker.wire.hosts.approval import SERVICE_METHOD
 from broker.wire.hosts.replacement import ReplacementStep
 from broker.wire.ids import Service
 from broker.wire.revocation import site_reports
@@ -57,6 +58,12 @@ def get_service(
         obstacle = service_renewals.find_obstacle(node, member, caller.now)
     has_target = bool(notifications.settings.notify.configured_target_names)
     setup = report.setup if report else None
+    approval = None
+    row = roster.ledger.find_newest_approval(label, SERVICE_METHOD, request.host)
+    if row is not None and row.state == "pending" and row.expires_at > caller.now:
+        approval = wire.PendingApproval(row.approval_id, row.sans)
+    if approval and report and report.approval_hint and entry.state == "waiting":
+        entry = replace(entry, detail=report.fault, problem="")  # the page leads to the approval
     return wire.ServiceView(
         entry,
         _build_add_line(entry, report),
@@ -65,6 +72,7 @@ def get_service(
         service_renewals.get_progress(roster.renewal, member_id, label, caller.now),
         obstacle,
         setup.networks if setup and setup.backend and not setup.kept else None,
+        approval,
     )
 
 
