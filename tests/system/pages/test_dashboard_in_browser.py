@@ -673,7 +673,11 @@ def test_failed_service_shows_on_every_page_that_lists_it(
         expect(page.locator("#problems")).to_contain_text(problem)
         assert "good" not in (page.locator(".headline").get_attribute("class") or "")
     expect(page.locator("#about .tag.bad")).to_have_text("failed")
-    assert page.locator("details form").get_attribute("action") == "/guests/printer%40mail/revoke"
+    assert (
+        page.locator("details form")
+        .get_attribute("action")
+        .startswith("/guests/printer%40mail/revoke?id=")
+    )
 
 
 @pytest.mark.long

@@ -68,6 +68,15 @@ def test_verdict_is_reported_at_once_and_until_the_cure(site, new_process):
     assert site.check(after_ms=0, new_process=new_process) == ["served"]
 
 
+def test_site_is_usable_only_after_a_test_has_reached_the_application(site):
+    site.check()
+    assert not site.harness.report.is_usable
+    for fields in ({}, REFUSAL, {}, {"untested": "slow"}, {}, REFUSAL | {"is_tentative": True}):
+        site.judge(**fields)
+        site.check(after_ms=0)
+        assert site.harness.report.is_usable == (not fields)
+
+
 def test_possible_restart_is_no_fault(site):
     site.judge(**REFUSAL, is_tentative=True)
     assert site.check() == ["served"]

@@ -20,7 +20,7 @@ from broker.wire.certificates.guests import (
 from broker.wire.people.access import AccessKind
 from workers.console.phone_links.handover import has_dashboard_grant
 from workers.console.site.owners import OwnerForm, find_owner, get_entered_owner, set_owner
-from workers.console.site.page_spec import Content, DashboardPageSpec
+from workers.console.site.page_spec import SEARCH, Content, DashboardPageSpec, matches_search
 from workers.console.site.render import make_redirect_response
 from workers.shared.httpserver.routes import (
     BrokerRequester,
@@ -31,6 +31,10 @@ from workers.shared.httpserver.routes import (
 )
 
 PAGES_MAX = 5
+READ_SIZE = 100
+READS_MAX = 10
+ROWS_MIN = 75
+"""The list of devices stops reading once it has this many rows."""
 
 
 async def fetch_guests(broker: BrokerRequester, first: ListGuests) -> GuestsView:
@@ -46,10 +50,18 @@ async def fetch_guests(broker: BrokerRequester, first: ListGuests) -> GuestsView
 
 async def _build_guests_page_context(request: HTTPRequest, broker: BrokerRequester) -> Content:
     revoked = request.query.get("revoked") == "true"
-    view = await fetch_guests(broker, ListGuests(request.query.get("after", ""), revoked=revoked))
+    after = request.query.get("after", "")
+    guests: list[GuestListEntry] = []
+    for _ in range(READS_MAX):
+        view = await broker.ask(validate_request(ListGuests(after, READ_SIZE, revoked)), GuestsView)
+        listed = (guest for guest in view.guests if revoked or not guest.host)
+        guests += (guest for guest in listed if matches_search(request, guest.label, *guest.names))
+        after = view.next_after
+        if not after or len(guests) >= ROWS_MIN:
+            break
     return {
-        "guests": [guest for guest in view.guests if revoked or not guest.host],
-        "next_after": view.next_after,
+        "guests": guests,
+        "next_after": after,
         "revoked": revoked,
         "probe_problems": PROBE_PROBLEMS,
     }
@@ -128,6 +140,7 @@ GUESTS = DashboardPageSpec(
     query=(
         StrQueryParameter(name="after", summary="Cursor from the previous page."),
         StrQueryParameter(name="revoked", summary="`true` lists revoked devices."),
+        SEARCH,
     ),
 )
 GUEST = DashboardPageSpec(

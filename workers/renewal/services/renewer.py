@@ -250,7 +250,7 @@ class ServiceRenewer:
         backend = self._config.backend
         verdict = verdicts.read(self._label, backend) if backend else None
         self._is_untested = bool(verdict and verdict.untested)
-        self._is_usable = bool(verdict and not verdict.untested and not verdict.is_unusable)
+        self._is_usable = bool(verdict and not verdict.untested and not verdict.problem)
         self._unusable = None
         if verdict and verdict.is_unusable:
             self._unusable = reports.Fault(
