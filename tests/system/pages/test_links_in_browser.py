@@ -84,6 +84,8 @@ def test_site_with_a_stopped_application_and_a_way_around(net, page, tmp_path):
     parts = DetailParts("the application does not answer at 127.0.0.1:3000", "start it")
     setup = ServiceSetup(backend="127.0.0.1:3000", has_list=True)
     served = replace(issue(net.mesh), setup=setup, parts=parts)
+    for person in ("anna", "ben", "cleo"):
+        make_device(net.atlas, f"{person}-phone", person)
     start_list(net.mesh, "nas", "wiki", "anna", "ben", "cleo")
     way = SiteFinding(ProblemCode.CHECK_AVOIDABLE, "wiki", "port 3000 is open", "close it")
     report_inspection(net.mesh["nas"], way, inspected=("wiki",))
