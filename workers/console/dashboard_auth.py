@@ -39,17 +39,19 @@ TOKEN_PREFIX = "cmt_"
 """A fixed prefix lets secret scanners find leaked tokens in source code and logs."""
 _TOKEN = re.compile(TOKEN_PREFIX + r"[A-Za-z0-9_-]{43}")
 _HOST = re.compile(r"(?P<name>\[[0-9A-Fa-f:.]+\]|[^:\[\]]+)(?::[0-9]{1,5})?")
-_LOCAL_HOSTS = frozenset({"localhost", "127.0.0.1", "[::1]"})
+
+
+def _is_loopback_address(host: str) -> bool:
+    try:
+        return ip_address(host).is_loopback
+    except ValueError:
+        return False
 
 
 def check_loopback_address(address: str) -> None:
     """Raise SettingsError unless `address` is a `host:port` on the loopback interface."""
     host, _port = parse_host_and_port(address)
-    try:
-        is_loopback = ip_address(host).is_loopback
-    except ValueError:
-        is_loopback = False
-    if not is_loopback:
+    if not _is_loopback_address(host):
         raise SettingsError(
             f'listen.dashboard "{address}" is not a loopback address',
             hint='the dashboard uses plain HTTP: set "127.0.0.1:7641" or "[::1]:7641", '
@@ -60,7 +62,8 @@ def check_loopback_address(address: str) -> None:
 def require_localhost_host_header(header: str) -> None:
     """Raise ForbiddenError unless the `Host` header is localhost or a loopback address."""
     match = _HOST.fullmatch(header)
-    if match is None or match["name"].lower() not in _LOCAL_HOSTS:
+    name = match["name"].lower().strip("[]") if match else ""
+    if name != "localhost" and not _is_loopback_address(name):
         raise ForbiddenError(
             "this port only accepts requests addressed to localhost",
             hint="use http://localhost or http://127.0.0.1",

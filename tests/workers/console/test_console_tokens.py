@@ -285,7 +285,7 @@ def test_foreign_host_header_gets_403_before_token_check(
 
 
 @pytest.mark.parametrize(
-    "host", ["localhost", "LOCALHOST:7641", "127.0.0.1", "127.0.0.1:1", "[::1]:7641", "[::1]"]
+    "host", ["localhost", "LOCALHOST:7641", "127.0.0.1", "127.0.1.1:7645", "[::1]:7641", "[::1]"]
 )
 def test_check_host_accepts_loopback_names_with_any_port(host: str) -> None:
     """An SSH tunnel may use a different port."""
