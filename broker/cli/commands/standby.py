@@ -34,6 +34,7 @@ from broker.wire.cluster.failover import (
     StandbyListEntry,
     StandbyListView,
     StepDown,
+    StepDownAnswer,
     TriggerRosterSync,
 )
 from broker.wire.monitoring.problems import Problem, ProblemCode, build_warning
@@ -404,7 +405,7 @@ def step_down(ctx: CLIContext, *, successor: str, wait: Duration) -> int:
         return Exit.OK if answer.successor else Exit.ATTENTION
     ctx.screen.print_note(f"{answer.successor} was asked to take over")
     node = poll_until_result_or_timeout(
-        lambda: _get_status_if_successor_is_primary(api, answer.successor), wait.ms
+        lambda: _get_status_if_successor_is_primary(api, answer), wait.ms
     )
     took_s = (boottime_ms() - started_ms) / 1000
     payload |= {"took_over": node is not None, "took_s": took_s}
@@ -419,11 +420,12 @@ def step_down(ctx: CLIContext, *, successor: str, wait: Duration) -> int:
     return Exit.OK
 
 
-def _get_status_if_successor_is_primary(api: APIClient, successor: str) -> NodeView | None:
+def _get_status_if_successor_is_primary(api: APIClient, answer: StepDownAnswer) -> NodeView | None:
+    """Until it hears of a new term, the node names the primary through which it once joined."""
     node = api.call(GetNode())
     primary = node.mesh.primary if node.mesh else None
-    followed = node.role != "primary" and primary is not None and primary.host == successor
-    return node if followed else None
+    is_named = primary is not None and primary.host == answer.successor
+    return node if is_named and node.role != "primary" and node.term > answer.term else None
 
 
 @standby.command()

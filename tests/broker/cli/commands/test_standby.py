@@ -477,13 +477,14 @@ def test_step_down_waits_until_node_follows_successor(
     console.answer(*STEP_DOWN, StepDownAnswer(successor="nas", term=3))
     still = node(led_by="nas")
     no_primary = node(role="standby")
+    remembered = node(role="standby", led_by="nas", term=3)
     done = node(role="standby", led_by="nas", term=4)
-    console.set_reply_sequence(*NODE, still, no_primary, done)
+    console.set_reply_sequence(*NODE, still, no_primary, remembered, done)
     result = certmesh("standby", "step-down", "--to", "nas", "--yes")
     assert result.status == Exit.OK
     assert result.out.startswith("nas is primary, term 4, after 0.")
     assert json.loads(console.asked[0].body) == {"successor": "nas"}
-    assert len(console.asked) == 4
+    assert len(console.asked) == 5
 
 
 def test_step_down_exits_with_waiting_status_when_successor_does_not_take_over(
