@@ -126,7 +126,7 @@ def _add_people(mesh: InProcessMesh, count: int, sites: int) -> None:
 
 def _list_urls(console: ConsoleService, session: Session, serial: str) -> dict[str, str]:
     """Return a URL for each route, so that a new page is measured too, and some searches."""
-    session.open("/phone", person="newcomer", sites="site0@birch")
+    session.open("/phone", person="newcomer")
     examples = {
         "/access/end": "/access/end?name=person1",
         "/certificates/{serial}/revoke": f"/certificates/{serial}/revoke",

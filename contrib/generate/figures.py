@@ -61,6 +61,10 @@ SITES = {
     "apply_many_ratio": "The same, relative to one site",
     "apply_unchanged_ratio": "CPU time of a run without changes, relative to `status`",
 }
+PAGES = {
+    "page_cpu": "CPU time of the slowest page",
+    "page_cpu_ratio": "The highest for any page, relative to 50 people and 20 sites",
+}
 PROXIES = {
     "guard_nginx_ratio": "CPU time that the guard adds behind nginx, relative to oauth2-proxy",
     "guard_nginx_kept_peer_ratio": "The same if nginx keeps its connections to oauth2-proxy",
@@ -94,6 +98,7 @@ TABLES = {
     "disk-figures": DISK,
     "copy-figures": COPIES,
     "site-figures": SITES,
+    "page-figures": PAGES,
     "proxy-figures": PROXIES,
     "fleet-figures": FLEET,
 }

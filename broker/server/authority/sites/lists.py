@@ -54,9 +54,18 @@ class Entry(NamedTuple):
 
 
 def find_service(ledger: Ledger, service_id: str) -> Service | None:
-    guest = ledger.get_guest(service_id)
-    host = ledger.member(guest.host_id) if guest is not None and guest.is_active else None
-    return Service(guest, host) if guest and host and host.state == "active" else None
+    return next(iter(find_services(ledger, (service_id,))), None)
+
+
+def find_services(ledger: Ledger, service_ids: Iterable[str]) -> list[Service]:
+    """Return those that are active, and whose host is."""
+    guests = [guest for guest in map(ledger.get_guest, service_ids) if guest and guest.is_active]
+    hosts = {host_id: ledger.member(host_id) for host_id in {guest.host_id for guest in guests}}
+    return [
+        Service(guest, host)
+        for guest in guests
+        if (host := hosts[guest.host_id]) and host.state == "active"
+    ]
 
 
 def list_entries(ledger: Ledger, directory: Directory) -> list[Entry]:
@@ -91,8 +100,10 @@ def require_grantable(
 
 
 def require_room_for_lists(ledger: Ledger, added: int) -> None:
-    active = [one for one in ledger.list_services_with_list() if find_service(ledger, one)]
-    if added and len(active) + added > wire.SITES_MAX:
+    if (
+        added
+        and len(find_services(ledger, ledger.list_services_with_list())) + added > wire.SITES_MAX
+    ):
         raise ConflictError(
             f"at most {wire.SITES_MAX} sites can have a list",
             hint=t"revoke a service that is no longer used: "

@@ -5,7 +5,7 @@ that passes to another device takes no access with it.
 """
 
 from collections.abc import Iterator
-from functools import cached_property
+from functools import cache, cached_property, partial
 from typing import NamedTuple
 
 from broker.common import folding
@@ -46,6 +46,7 @@ class Directory:
         self._ledger = ledger
         self._known: dict[str, Identity] = {}
         self._owners: set[str] | None = None
+        self._is_confirmed = cache(partial(device_trust.is_confirmed, ledger))
 
     @cached_property
     def _devices(self) -> dict[str, list[OwnedDevice]]:
@@ -58,7 +59,7 @@ class Directory:
         return [
             device
             for device in self._devices.get(who.person, ())
-            if device_trust.is_confirmed(self._ledger, device.guest_id) == confirmed
+            if self._is_confirmed(device.guest_id) == confirmed
         ]
 
     def list_usable_labels(self, who: Identity, now: int, *, confirmed: bool) -> tuple[str, ...]:
@@ -66,10 +67,7 @@ class Directory:
         return tuple(
             device.label
             for device in self.list_devices(who, confirmed=confirmed)
-            if any(
-                row.not_after >= now
-                for row in self._ledger.list_unrevoked_certificates_of_guest(device.guest_id)
-            )
+            if self._ledger.has_valid_guest_certificate(device.guest_id, now)
         )
 
     def list_sign_ins(self, who: Identity) -> list[str]:
@@ -111,7 +109,9 @@ class Directory:
             NotFoundError: Nobody has this name. The hint has the nearest ones.
             MalformedMessageError: The name is too long for a list.
         """
-        found = self.look_up(text, now)
+        is_listed = bool(text and self._ledger.list_site_grants_of(text))
+        is_person = is_listed and not text.startswith(_MACHINE_PREFIXES)
+        found = Identity(text) if is_person else self.look_up(text, now)  # which reads everybody
         if found is None and or_former and self._ledger.was_person_listed(normalize(text)):
             found = Identity(normalize(text))
         if found is None and or_deviceless:

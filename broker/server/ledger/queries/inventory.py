@@ -221,6 +221,11 @@ class InventoryQueries(Store):
         selection = CertificateFilter(kinds=GUEST_KINDS, state="unrevoked", holder_id=guest_id)
         return self.list_certificates(selection, NO_LIMIT)
 
+    def has_valid_guest_certificate(self, guest_id: str, now: int) -> bool:
+        statement = """SELECT count(*) FROM guest_certificates
+            WHERE guest_id = ? AND revoked_at IS NULL AND not_after >= ?"""
+        return self._fetch_int(statement, (guest_id, now)) > 0
+
     def list_revocations(self, now: int) -> list[Revocation]:
         """Return every revoked X.509 certificate that has not expired, once each."""
         entries = {
