@@ -103,6 +103,16 @@ class Sentence:
         """Apply `change` to each command line."""
         return self._map(change, str)
 
+    def assume_host(self, host: str) -> Sentence:
+        """Mark the commands that name no other host as being for `host`. The text stays."""
+        spans = (
+            span._replace(host=host)
+            if span.host in {"", *THIS_HOST} and not span.is_host_after
+            else span
+            for span in self.commands
+        )
+        return Sentence(self.text, spans)
+
     def _map(self, change_line: Callable[[str], str], change: Callable[[str], str]) -> Sentence:
         parts: list[Wording] = []
         position = 0

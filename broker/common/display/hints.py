@@ -27,6 +27,7 @@ class Shell(NamedTuple):
         root_prefix: What they need before a command that only root can run.
         root_options: What selects their node for root, if `options` is empty.
         replaced_options: What `options` replaces in a command that already begins with it.
+        options_host: A host whose commands get `options`, although the reader is not there.
     """
 
     prefix: str = ""
@@ -36,6 +37,7 @@ class Shell(NamedTuple):
     root_prefix: str = "sudo "
     root_options: str = ""
     replaced_options: str = ""
+    options_host: str = ""
 
 
 def adapt(wording: Wording, shell: Shell) -> Sentence:
@@ -81,7 +83,7 @@ def _format_line(line: str, host: str, shell: Shell) -> str:
         return line
     arguments = arguments.removeprefix(shell.replaced_options)
     has_options = arguments.startswith("--")
-    if not has_options and not _is_own_host(host, shell):
+    if not has_options and not _is_own_host(host, shell) and host != shell.options_host:
         return f"{sudo or shell.prefix}certmesh {arguments}"
     prefix = shell.prefix
     options = shell.options
