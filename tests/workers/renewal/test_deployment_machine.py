@@ -161,6 +161,15 @@ def test_rollback_after_any_break_but_not_after_a_stop(monkeypatch, reactions, r
         assert service.state.health.in_use == (OLD if rollbacks else NEW)
 
 
+@pytest.mark.parametrize("detail", [f"the port still serves serial {OLD}", "the hook failed"])
+def test_rollback_names_the_restored_serial_once(detail):
+    cause = DeploymentHealth(NEW, "stale", detail=detail)
+    record = DeploymentRecord(DeploymentHealth(), DeploymentProgress(serial=NEW, cause=cause))
+    rules = DeploymentRules(is_strict=False, is_watched=True, restarts=False, wait_ms=1000)
+    said = machine.note_rollback(record, OLD, "", rules, 0).health.detail
+    assert (said.count(f"serial {OLD}"), "rolled back" in said) == (1, True)
+
+
 @pytest.mark.parametrize(("serial", "strikes"), [(OLD, machine.STRIKES_MAX), (NEW, 0)])
 def test_only_the_same_certificate_inherits_its_futile_restarts(serial, strikes):
     exhausted = DeploymentProgress(serial=OLD, strikes=machine.STRIKES_MAX)

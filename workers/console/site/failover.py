@@ -16,7 +16,8 @@ from broker.wire.hosts.roster import ListMembers, MembersView
 from broker.wire.ids import Host, Text
 from workers.console.dashboard_auth import SessionCaller
 from workers.console.site.page_spec import Content, DashboardPageSpec
-from workers.shared.httpserver.routes import BrokerRequester, HTTPRequest
+from workers.console.site.render import make_redirect_response
+from workers.shared.httpserver.routes import BrokerRequester, HTTPRequest, HTTPResponse
 
 TERMS_SHOWN = 8
 REVIEWS_SHOWN = 50
@@ -38,15 +39,20 @@ async def _build_failover_page_context(request: HTTPRequest, broker: BrokerReque
         **(
             {}
             if request.caller.lacks_admin_scope
-            else await _fetch_standby_candidates_and_backups(broker)
+            else await _fetch_standby_candidates_and_backups(broker, {line.host for line in lines})
         ),
     }
 
 
-async def _fetch_standby_candidates_and_backups(broker: BrokerRequester) -> Content:
-    """Return the template variables for standby candidates and backups, or the backup error."""
+async def _fetch_standby_candidates_and_backups(
+    broker: BrokerRequester, chosen: set[str]
+) -> Content:
+    """Return the template variables for standby candidates and backups, or the backup error.
+
+    `chosen` are the hosts that have the CA key, or are about to fetch it.
+    """
     page = await broker.ask(ListMembers(limit=CANDIDATES_MAX), MembersView)
-    candidates = [m.host for m in page.members if m.role == "member" and m.state != "revoked"]
+    candidates = [m.host for m in page.members if m.host not in chosen and m.state != "revoked"]
     content = {"candidates": candidates, "has_more_candidates": bool(page.next_after)}
     try:
         backups = await broker.ask(ListBackups(), BackupListView, timeout_ms=LIST_TIMEOUT_MS)
@@ -70,14 +76,14 @@ class AddStandbyForm(RedactedRepr, Body, frozen=True):
     browser_key: Text = ""
 
 
-async def _add_standby(request: HTTPRequest, broker: BrokerRequester) -> Content:
+async def _add_standby(request: HTTPRequest, broker: BrokerRequester) -> HTTPResponse:
     form = request.get_typed_body(AddStandbyForm)
     caller = request.caller
     assert isinstance(caller, SessionCaller), "every page requires a session"
     if not caller.by_certificate:
         _require_browser_key(form, caller)
     await broker.ask(failover.NominateStandby(form.host, caller.operator), Ack)
-    return await _build_failover_page_context(request, broker)
+    return make_redirect_response(FAILOVER_PAGE.path)
 
 
 def _require_browser_key(form: AddStandbyForm, caller: SessionCaller) -> None:

@@ -97,13 +97,15 @@ def note_rollback(
     health = state.progress.cause
     before = state.progress.before
     if restored:
+        serial = f"serial {restored[:16]}"
+        target = "that certificate" if serial in health.detail else serial
         health = replace(
             health,
             serial=restored,
             in_use=before.in_use,
             in_use_until=before.in_use_until,
             state="stale" if health.state != "failed" and not rules.is_strict else "failed",
-            detail=_join(health.detail, f"rolled back to serial {restored[:16]}"),
+            detail=_join(health.detail, f"rolled back to {target}"),
         )
     health = replace(health, detail=_join(health.detail, errors), is_final=True)
     progress = replace(state.progress, phase="done", cause=DeploymentHealth())
