@@ -293,4 +293,5 @@ def _build_audit_history_responses() -> dict[str, msgspec.Struct]:
 def _make_audit_entry(
     sequence: int, ago_s: int, actor: str, event: str, **fields: object
 ) -> AuditLogEntry:
-    return AuditLogEntry(sequence, 3, before(ago_s), actor, event, fields, "ab" * 32)
+    about = "pi" if fields.get("member_id") == PI_ID else ""
+    return AuditLogEntry(sequence, 3, before(ago_s), actor, event, fields, "ab" * 32, about=about)

@@ -1,7 +1,15 @@
-"""The API route that lists the audit log."""
+"""The API routes that list and search the audit log."""
 
 from broker.wire.cluster import audit as wire
-from workers.shared.httpserver.routes import HTTPRequest, IntQueryParameter, Route
+from workers.console import audit_search
+from workers.shared.httpserver.routes import (
+    BrokerRequester,
+    HTTPRequest,
+    HTTPResponse,
+    IntQueryParameter,
+    Route,
+    make_json_response,
+)
 
 
 def _build_list_audit_request(request: HTTPRequest) -> wire.ListAudit:
@@ -10,6 +18,16 @@ def _build_list_audit_request(request: HTTPRequest) -> wire.ListAudit:
         limit=request.get_int_query_parameter("limit"),
         full=request.get_int_query_parameter("full") > 0,
     )
+
+
+async def _search(request: HTTPRequest, broker: BrokerRequester) -> HTTPResponse:
+    view = await audit_search.search(
+        broker,
+        audit_search.AuditFilter.from_request(request),
+        before=request.get_int_query_parameter("before"),
+        limit=request.get_int_query_parameter("limit"),
+    )
+    return make_json_response(view)
 
 
 AUDIT_ROUTES = (
@@ -34,6 +52,18 @@ AUDIT_ROUTES = (
                 default=0,
                 highest=1,
             ),
+        ),
+    ),
+    Route(
+        method="GET",
+        path="/v1/audit/search",
+        summary="Find the last ?limit matching entries. Continue with ?before set to next_before.",
+        serve=_search,
+        reply=wire.AuditView,
+        scope="audit",
+        query=(
+            *audit_search.QUERY,
+            IntQueryParameter(name="limit", summary="Maximum number of entries.", default=100),
         ),
     ),
 )

@@ -15,7 +15,6 @@ from broker.common.display.audit_text import describe_audit_entry
 from broker.common.display.formatting import format_rfc3339
 from broker.common.errors import ErrorCode, MeshError
 from broker.wire.cluster.audit import AuditLogEntry, AuditView
-from broker.wire.node import StatusView
 
 RECONNECT_DELAY_MS = 1000
 EVENT_WIDTH = 26
@@ -37,13 +36,12 @@ def events(ctx: CLIContext, *, following: bool, after: int | None, limit: int) -
     """
     start = -1 if after is None else after
     view = ctx.create_api_client().get(f"/v1/audit?after={start}&limit={limit}", AuditView)
-    printer = _EventPrinter(ctx)
     for event in view.rows:
-        printer.print_event(event)
+        _print_event(ctx, event)
     if following:
         last_sequence = view.rows[-1].sequence if view.rows else view.head_sequence
         for event in _follow_events(ctx, last_sequence):
-            printer.print_event(event)
+            _print_event(ctx, event)
 
 
 def _follow_events(ctx: CLIContext, after: int) -> Iterator[AuditLogEntry]:
@@ -67,27 +65,11 @@ def _follow_events(ctx: CLIContext, after: int) -> Iterator[AuditLogEntry]:
         sleeper.poll(RECONNECT_DELAY_MS)
 
 
-class _EventPrinter:
-    """Prints events, resolving member IDs to host names."""
-
-    def __init__(self, ctx: CLIContext) -> None:
-        self._ctx = ctx
-        self._hosts: dict[str, str] = {}
-
-    def print_event(self, entry: AuditLogEntry) -> None:
-        if self._ctx.json:
-            self._ctx.screen.print_json("event", to_json_value(entry))
-        else:
-            description = describe_audit_entry(entry, self._resolve_host_names(entry))
-            by = f"  ({entry.actor})" if entry.actor else ""
-            event = f"{entry.event:<{EVENT_WIDTH}}"
-            self._ctx.screen.line(f"{format_rfc3339(entry.at)}  {event}  {description}{by}")
-        sys.stdout.flush()  # do not buffer when writing to a pipe
-
-    def _resolve_host_names(self, event: AuditLogEntry) -> dict[str, str]:
-        member_id = event.fields.get("member_id")
-        if isinstance(member_id, str) and member_id not in self._hosts:
-            members = self._ctx.create_api_client().get("/v1/status", StatusView).members
-            self._hosts |= {member.member_id: member.host for member in members}
-            self._hosts.setdefault(member_id, "")  # look up a former member only once
-        return self._hosts
+def _print_event(ctx: CLIContext, entry: AuditLogEntry) -> None:
+    if ctx.json:
+        ctx.screen.print_json("event", to_json_value(entry))
+    else:
+        by = f"  ({entry.actor})" if entry.actor else ""
+        event = f"{entry.event:<{EVENT_WIDTH}}"
+        ctx.screen.line(f"{format_rfc3339(entry.at)}  {event}  {describe_audit_entry(entry)}{by}")
+    sys.stdout.flush()  # do not buffer when writing to a pipe

@@ -16,6 +16,7 @@ class ExportedAuditEntry(AuditLogEntry, frozen=True):
 
 
 def encode_export_line(line: AuditLogEntry) -> bytes:
-    """Encode an audit entry as one line of an export."""
-    fields = {name: getattr(line, name) for name in AuditLogEntry.__struct_fields__}
-    return msgspec.json.encode(ExportedAuditEntry(**fields, time=format_rfc3339(line.at))) + b"\n"
+    """Encode an audit entry as one line of an export, which has only what can be verified."""
+    fields = msgspec.structs.asdict(line)
+    del fields["about"], fields["merged_fields"]
+    return msgspec.json.encode(fields | {"schema": SCHEMA, "time": format_rfc3339(line.at)}) + b"\n"

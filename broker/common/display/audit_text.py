@@ -1,6 +1,8 @@
 """One-sentence descriptions of journal rows, for the CLI and the dashboard.
 
 The sentences contain untrusted names, so callers must escape them for their output format.
+
+In a template, `{field:PREFIX}` shows the prefix only if the field has a value.
 """
 
 from collections.abc import Callable, Mapping
@@ -8,6 +10,7 @@ from string import Formatter
 from types import MappingProxyType
 from typing import Any
 
+from broker.common.display import audit_codes
 from broker.wire.cluster.audit import EMPTY_BYTES_TEXT, AuditLogEntry
 from broker.wire.journal.records.failover import (
     GAP_RULE,
@@ -24,8 +27,8 @@ TEMPLATES: Mapping[str, str] = MappingProxyType(
         "ca.unlocked": "the CA was unlocked",
         "ca.unlock_failed": "an attempt to unlock the CA failed",
         "ca.locked": "the CA was locked",
-        "ca.slot_added": "an unlock method was added on {host}: {slot_kind}",
-        "ca.slot_removed": "an unlock method was removed on {host}: {slot_kind}",
+        "ca.slot_added": "an unlock method was added on {host}: {unlock_method}",
+        "ca.slot_removed": "an unlock method was removed on {host}: {unlock_method}",
         "ca.half_given": "{host} was sent a key share to unlock the CA",
         "ca.rollover_started": "a CA rollover started; the new root is being distributed",
         "ca.rollover_finished": "the new CA now signs certificates",
@@ -40,7 +43,7 @@ TEMPLATES: Mapping[str, str] = MappingProxyType(
         "invite.created": "{host} was invited",
         "invite.reusable_created": "up to {uses} hosts named {pattern} were invited",
         "invite.used": "{member} used its invite",
-        "invite.revoked": "an invite was revoked",
+        "invite.revoked": "an invite{about: for } was revoked",
         "totp.step_used": "an enrollment code was used",
         "totp.rotated": "the TOTP enrollment secret was rotated",
         "policy.changed": "the policy was changed: {changed}",
@@ -51,11 +54,11 @@ TEMPLATES: Mapping[str, str] = MappingProxyType(
         "notify.targets_lent": "{member} gets these alert targets, to report the CA's failure: "
         "{targets}",
         "settings.shared": "the {feature} settings of all key holders were changed",
-        "join.refused": "a join request from {host} at {source} was rejected: {code}",
+        "join.refused": "a join request from {host} at {source} was rejected: {error}",
         "approval.pending": "{host} at {source} requested to join",
-        "approval.granted": "a request was approved by {operator}",
-        "approval.denied": "a request was denied by {operator}: {reason}",
-        "approval.expired": "a request expired without a decision",
+        "approval.granted": "a request{about: from } was approved by {operator}",
+        "approval.denied": "a request{about: from } was denied by {operator}: {reason}",
+        "approval.expired": "a request{about: from } expired without a decision",
         "member.joined": "{host} joined the mesh",
         "member.duties_changed": "{member} reported a change in what it serves",
         "member.moved": "the addresses of {member} changed",
@@ -64,22 +67,22 @@ TEMPLATES: Mapping[str, str] = MappingProxyType(
         "member.renamed": "{before} was renamed to {host}",
         "certificate.issued": "a certificate was issued to {member}",
         "certificate.renewed": "the certificate of {member} was renewed",
-        "certificate.revoked": "certificate {serial} was revoked: {reason}",
-        "certificate.served": "{member} reported its certificate status: {state}",
+        "certificate.revoked": "certificate {serial}{holder: of } was revoked: {reason}",
+        "certificate.served": "{member} reported that {deployment}",
         "service.renewal_requested": "{host} was asked to renew its service {label}",
         "certificate.renewal_requested": "a renewal of {member} was requested",
         "certificate.renewal_failed": "renewal of {member} failed: {detail}",
-        "auth.failed": "{host} presented a certificate that was rejected: {code}",
+        "auth.failed": "{host} presented a certificate that was rejected: {error}",
         "standby.nominated": "{host} was nominated as a standby",
         "standby.ready": "{host} is ready to take over",
         "standby.removed": "{host} is no longer a standby: {reason}",
-        "failover.promoted": "{host} became primary: {cause}",
+        "failover.promoted": "{host} became primary {promotion}",
         "failover.confirmed": "{host} was confirmed as primary",
         "failover.demoted": "{host} stepped down for {successor}: {cause}",
-        "request.forwarded": "the standby {host} forwarded {action} to {primary}",
-        "merge.adopted": "an entry from a former primary was merged: {event}",
+        "request.forwarded": "the standby {host} forwarded to {primary} a request to {request}",
+        "merge.adopted": "an entry from a former primary was merged: {merged}",
         "merge.conflict": "a merge conflict about {subject} was resolved and needs review",
-        "merge.reviewed": "a review was closed",
+        "merge.reviewed": "a review{about: concerning } was closed",
         "token.created": "API token {name} was created",
         "token.revoked": "API token {name} was revoked",
         "dashboard.granted": "a certificate of {label} was given dashboard access: {scopes}",
@@ -92,7 +95,7 @@ TEMPLATES: Mapping[str, str] = MappingProxyType(
         "backup.created": "{host} created a backup",
         "backup.restored": "the mesh was restored from a backup on {host}",
         "audit.broken": "the journal head recorded by {host} does not match this journal",
-        "action.refused": "{action} was rejected: {code}",
+        "action.refused": "a request to {request} was rejected: {error}",
         "worker.enrolled": "{host} was authorized to run renewal workers",
         "worker.bound": "the renewal workers of {member} registered their key",
         "worker.revoked": "{host} may no longer run renewal workers",
@@ -115,13 +118,13 @@ TEMPLATES: Mapping[str, str] = MappingProxyType(
         "login.used": "{label} signed in with the roles {roles}",
         "login.blocked": "{label} was blocked: {reason}",
         "login.unblocked": "{label} may sign in again",
-        "acme.account_bound": "an ACME client registered from {source}: {client}",
-        "acme.contact_changed": "an ACME client changed its contact addresses",
-        "acme.key_changed": "an ACME client changed its account key",
-        "acme.account_ended": "an ACME client deactivated its account",
-        "acme.ordered": "an ACME client ordered a certificate for {names}",
-        "acme.authorized": "an ACME client passed validation for {name}",
-        "acme.refused": "an ACME client failed validation for {name}: {detail}",
+        "acme.account_bound": "an ACME client{about: of } registered from {source}: {client}",
+        "acme.contact_changed": "an ACME client{about: of } changed its contact addresses",
+        "acme.key_changed": "an ACME client{about: of } changed its account key",
+        "acme.account_ended": "an ACME client{about: of } deactivated its account",
+        "acme.ordered": "an ACME client{about: of } ordered a certificate for {names}",
+        "acme.authorized": "an ACME client{about: of } passed validation for {name}",
+        "acme.refused": "an ACME client{about: of } failed validation for {name}: {detail}",
     }
 )
 MACHINE_KEY_TEMPLATE = "{member} registered its identity key as a key holder"
@@ -137,17 +140,15 @@ GUEST_CHANGED_WITH_DOMAINS_TEMPLATE = (
 """For rows that also grant domains."""
 GUEST_CERT_REVOKED_TEMPLATE = "one certificate of {label} was revoked: {reason}"
 """For a row that revokes one serial number and leaves the guest active."""
-ACCOUNT_REVOKED_TEMPLATE = "an ACME account was revoked"
+ACCOUNT_REVOKED_TEMPLATE = "an ACME account{about: of } was revoked"
 """For an account that an operator ended, not its client."""
 EAB_ACCOUNT_TEMPLATE = (
-    "an ACME client registered from {source} with the EAB key of {actor}: {client}"
+    "an ACME client{about: of } registered from {source} with the EAB key of {actor}: {client}"
 )
 """For an account that needed no approval."""
 RECOVERY_TEMPLATE = "{subject} had lost data, and recovered its revocations from the hosts"
 ACME_APPROVAL_TEMPLATE = "an ACME client at {source} requested certificates for {sans}"
 """For an approval request from an ACME client instead of a joining host."""
-REJECTED_WITH_SUBJECT_TEMPLATE = "{action} for {subject} was rejected: {code}"
-"""For a rejected action that has a subject."""
 CROSS_SIGN_REQUESTED_TEMPLATE = "a cross-signature for this CA was requested from an external root"
 """For a row that has no cross-signed certificate yet."""
 SANS_CHANGED_TEMPLATE = "the certificate names of {host} changed: {sans}"
@@ -180,13 +181,23 @@ _TEMPLATE_OVERRIDES: tuple[tuple[str, Callable[[Mapping[str, Any]], bool], str],
     ),
     (
         "failover.promoted",
-        lambda fields: fields.get("cause") == "silence",
-        "{host} became primary because the previous one stopped responding",
+        lambda fields: not fields["promotion"],
+        "{host} became primary: {cause}",
     ),
     (
-        "failover.promoted",
-        lambda fields: fields.get("cause") in ("handover", "operator"),
-        "{host} became primary in a planned switchover",
+        "request.forwarded",
+        lambda fields: bool(fields["error"]),
+        "{primary} rejected a request to {request} that the standby {host} forwarded: {error}",
+    ),
+    (
+        "action.refused",
+        lambda fields: bool(fields["refused"]),
+        "a request to {request} ({refused}) was rejected: {error}",
+    ),
+    (
+        "certificate.revoked",
+        lambda fields: not fields.get("serial"),
+        "a compromised key{key_hash: with the hash } was blocked: {reason}",
     ),
     (
         "member.renamed",
@@ -294,7 +305,7 @@ _TEMPLATE_OVERRIDES: tuple[tuple[str, Callable[[Mapping[str, Any]], bool], str],
     (
         "merge.conflict",
         lambda fields: fields.get("rule") == THEFT_STEP_RULE,
-        "the theft requires the step {subject}",
+        "the theft{about: of } requires a step: {theft_step}",
     ),
     ("approval.pending", lambda fields: fields.get("method") == "acme", ACME_APPROVAL_TEMPLATE),
     (
@@ -302,7 +313,6 @@ _TEMPLATE_OVERRIDES: tuple[tuple[str, Callable[[Mapping[str, Any]], bool], str],
         lambda fields: fields.get("method") == "service",
         "{source} requested {sans} for its service {host}",
     ),
-    ("action.refused", lambda fields: bool(fields.get("subject")), REJECTED_WITH_SUBJECT_TEMPLATE),
     (
         "auth.failed",
         lambda fields: fields["actor"] == "console",
@@ -334,28 +344,49 @@ _TEMPLATE_OVERRIDES: tuple[tuple[str, Callable[[Mapping[str, Any]], bool], str],
 _SHORT_ID_LENGTH = 8
 
 
-def describe_audit_entry(line: AuditLogEntry, hosts: Mapping[str, str]) -> str:
-    """Describe an audit log entry in one sentence, or return the name of an unknown event.
+def describe_audit_entry(line: AuditLogEntry) -> str:
+    """Describe an audit log entry in one sentence, or return the name of an unknown event."""
+    fields: dict[str, Any] = {**line.fields, "actor": line.actor}
+    if line.merged_fields:
+        merged = {**line.merged_fields, "actor": fields["origin"]["actor"]}
+        fields["merged"] = _describe(fields["event"], merged, line.about)
+    return _describe(line.event, fields, line.about)
 
-    `hosts` maps member IDs to host names, because some entries contain only the ID.
-    """
-    member_id = str(line.fields.get("member_id", ""))
-    member = hosts.get(member_id) or f"host {member_id[:_SHORT_ID_LENGTH]}"
-    fields = {**line.fields, "member": member, "actor": line.actor}
-    template = TEMPLATES.get(line.event, "")
-    for event, matches, alternative in _TEMPLATE_OVERRIDES:
-        if line.event == event and matches(fields):
+
+def _describe(event: str, record: Mapping[str, Any], about: str) -> str:
+    fields = {**record, **_put_into_words(record, about)}
+    template = TEMPLATES.get(event, "")
+    for overridden, matches, alternative in _TEMPLATE_OVERRIDES:
+        if event == overridden and matches(fields):
             template = alternative
-    return _fill(template, fields) or line.event
+    return _fill(template, fields) or event
+
+
+def _put_into_words(record: Mapping[str, Any], about: str) -> dict[str, object]:
+    """Return the fields that templates use in place of a record's IDs and codes."""
+    return {
+        "about": about,
+        "member": about or f"host {record.get('member_id', '')[:_SHORT_ID_LENGTH]}",
+        "label": about if about and "guest_id" in record else record.get("label"),
+        "refused": about or record.get("subject"),
+        "error": audit_codes.describe_error(record.get("code", "")),
+        "request": audit_codes.describe_action(record.get("action", "")),
+        "promotion": audit_codes.PROMOTIONS.get(record.get("cause", "")),
+        "deployment": audit_codes.DEPLOYMENT_STATES.get(record.get("state", "unknown")),
+        "theft_step": audit_codes.THEFT_STEPS.get(record.get("subject", "")),
+        "unlock_method": audit_codes.UNLOCK_METHODS.get(record.get("slot_kind", "")),
+    }
 
 
 def _fill(template: str, fields: Mapping[str, object]) -> str:
     """Fill in a template. One that ends in `: {field}` loses the colon if that field is empty."""
     parts = []
-    for literal, name, _spec, _conversion in Formatter().parse(template):
+    for literal, name, prefix, _conversion in Formatter().parse(template):
         value = _format_value(fields.get(name) if name else None)
         is_dangling = not value and template.endswith(f": {{{name}}}")
-        parts += [literal.removesuffix(": ") if is_dangling else literal, value]
+        parts.append(literal.removesuffix(": ") if is_dangling else literal)
+        if value:
+            parts += [prefix or "", value]
     return "".join(parts)
 
 

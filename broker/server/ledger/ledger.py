@@ -44,6 +44,7 @@ from broker.server.ledger.journal.replica import JournalReplicationStore
 from broker.server.ledger.local.notifications import NotificationStore
 from broker.server.ledger.projections import projection
 from broker.server.ledger.projections.external_root import ExternalRootQueries
+from broker.server.ledger.queries.audit_subjects import AuditSubjectQueries
 from broker.server.ledger.queries.guests import GuestQueries
 from broker.server.ledger.queries.key_custody import KeyCustodyQueries
 from broker.server.ledger.queries.metrics import MetricQueries
@@ -66,6 +67,7 @@ They never add a member.
 
 class Ledger(
     MetricQueries,
+    AuditSubjectQueries,
     EnrollmentQueries,
     TokenQueries,
     DashboardGrantQueries,

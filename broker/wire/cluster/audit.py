@@ -2,7 +2,7 @@
 
 from typing import Annotated, Literal
 
-from msgspec import Meta
+from msgspec import Meta, field
 
 from broker.wire.api import APIRequest, endpoint
 from broker.wire.base import Body, Reply, Request, with_schema_name
@@ -22,6 +22,10 @@ class AuditLogEntry(Body, frozen=True):
     `node`, `incarnation`, `previous_hash` and `payload` are included only on request. They allow
     the hash to be recomputed; see `wire.journal.hash_chain`. `payload` is the record exactly as
     hashed.
+
+    `about` is the present name of the host, device, service or request that the record identifies
+    by an ID. `merged_fields` is the record inside a `merge.adopted` entry. The node adds both when
+    it lists the entry, so they are not hashed or exported.
     """
 
     sequence: Sequence
@@ -35,6 +39,8 @@ class AuditLogEntry(Body, frozen=True):
     incarnation: Hex = ""
     previous_hash: Hex = ""
     payload: bytes = b""
+    about: str = ""
+    merged_fields: dict[str, object] = field(default_factory=dict)
 
 
 class ListAudit(Request, frozen=True, tag="list-audit"):
@@ -50,10 +56,14 @@ class ListAudit(Request, frozen=True, tag="list-audit"):
 
 
 class AuditView(Reply, frozen=True, tag="audit-view"):
-    """Audit log entries in sequence order."""
+    """Audit log entries in sequence order.
+
+    Only a search sets `next_before`. Unless it is 0, the entries before it were not searched.
+    """
 
     rows: tuple[AuditLogEntry, ...]
     head_sequence: Sequence
+    next_before: Sequence = 0
 
 
 @endpoint(

@@ -89,7 +89,8 @@ def make_audit_row(
 ) -> AuditLogEntry:
     """Return an audit log row in the current term."""
     at, digest = UnixSeconds(NOW - ago_s), f"{sequence:064x}"
-    return AuditLogEntry(sequence, TERM, at, actor, event, dict(fields), digest)
+    host = bytes.fromhex(str(fields.get("member_id", ""))).rstrip(b"\0").decode()
+    return AuditLogEntry(sequence, TERM, at, actor, event, dict(fields), digest, about=host)
 
 
 def make_renewal_audit_event(number: int) -> tuple[str, str, Mapping[str, object]]:

@@ -31,8 +31,9 @@ from tests.support.pages.canned_broker_replies import (
     make_member_expiring_in,
 )
 from tests.support.pages.sample_views import make_audit_row, workers
+from workers.console.audit_search import AuditFilter, search
 from workers.console.site import timeline
-from workers.console.site.audit import ROWS_SHOWN, AuditFilter, search_audit_log
+from workers.console.site.audit import ROWS_SHOWN
 from workers.console.site.certificates import search_certificates
 from workers.console.site.deployments import fetch_services
 from workers.console.site.failover import fetch_recent_term_start_entries
@@ -82,16 +83,16 @@ def test_failing_service_beyond_the_pages_read_still_leads_the_list() -> None:
 @pytest.mark.parametrize("short", [10_000, 7])
 def test_audit_search_finds_old_rows_even_with_short_pages(short: int) -> None:
     client, wanted = FakeBrokerClient(page_limit=short), AuditFilter("promoted", "", "nas")
-    found, _oldest = asyncio.run(search_audit_log(client, wanted, 1842))  # type: ignore[arg-type]  # as above
-    assert [row.sequence for row in found] == [700, 1829]
+    found = asyncio.run(search(client, wanted, before=1842, limit=ROWS_SHOWN))
+    assert [row.sequence for row in found.rows] == [700, 1829]
 
 
 def test_audit_log_pages_are_contiguous() -> None:
     client, every = FakeBrokerClient(), AuditFilter("", "", "")
-    newest, oldest = asyncio.run(search_audit_log(client, every, 1841))  # type: ignore[arg-type]  # as above
-    older, _ = asyncio.run(search_audit_log(client, every, oldest))  # type: ignore[arg-type]  # as above
-    assert len(newest) == len(older) == ROWS_SHOWN
-    assert older[-1].sequence + 1 == newest[0].sequence == oldest
+    newest = asyncio.run(search(client, every, before=1841, limit=ROWS_SHOWN))
+    older = asyncio.run(search(client, every, before=newest.next_before, limit=ROWS_SHOWN))
+    assert len(newest.rows) == len(older.rows) == ROWS_SHOWN
+    assert older.rows[-1].sequence + 1 == newest.rows[0].sequence == newest.next_before
 
 
 def test_outage_timeline_uses_expiry_of_served_certificate() -> None:

@@ -9,23 +9,18 @@ from broker.common.display.audit_export import encode_export_line
 from broker.common.units import UnixSeconds
 from broker.wire.cluster import audit
 from broker.wire.cluster.audit import VERIFY_TIMEOUT_MS
-from broker.wire.node import GetStatus, StatusView
-from workers.console.site.mesh import MEMBERS_SHOWN, build_event_feed_entries
+from workers.console import audit_search
+from workers.console.site.mesh import build_event_feed_entries
 from workers.console.site.page_spec import Content, DashboardPageSpec, NonJSONReplyPlaceholder
 from workers.console.site.render import make_redirect_response
 from workers.shared.httpserver.routes import (
     BrokerRequester,
     HTTPRequest,
     HTTPResponse,
-    IntQueryParameter,
     Route,
-    StrQueryParameter,
 )
 
 ROWS_SHOWN = 60
-PAGE_SIZE = 500
-SEARCHED_MAX = 5000
-"""Entries searched per request. Older ones are reached through the next-page link."""
 EXPORT_TYPE = "application/x-ndjson"
 
 
@@ -34,25 +29,6 @@ class HashChainVerificationResult(msgspec.Struct, frozen=True):
 
     verdict: audit.AuditVerificationResult
     at: UnixSeconds
-
-
-class AuditFilter(msgspec.Struct, frozen=True):
-    """Substring filters on an entry's event name, actor and field values."""
-
-    event: str
-    by: str
-    about: str
-
-    def matches(self, line: audit.AuditLogEntry) -> bool:
-        """Return whether the entry passes all filters."""
-        return (
-            self.event in line.event
-            and self.by in line.actor.lower()
-            and (not self.about or self.about in " ".join(map(str, line.fields.values())).lower())
-        )
-
-
-NO_FILTER = AuditFilter("", "", "")
 
 
 class AuditPageHandler:
@@ -68,12 +44,7 @@ class AuditPageHandler:
             template="audit.html",
             compose=self._build_audit_page_context,
             scope="audit",
-            query=(
-                IntQueryParameter(name="before", summary="Show entries before this one."),
-                StrQueryParameter(name="event", summary="Substring of the event name."),
-                StrQueryParameter(name="by", summary="Substring of the actor's name."),
-                StrQueryParameter(name="about", summary="Substring of any field value."),
-            ),
+            query=audit_search.QUERY,
         )
 
     def routes(self) -> tuple[Route, ...]:
@@ -100,18 +71,14 @@ class AuditPageHandler:
     async def _build_audit_page_context(
         self, request: HTTPRequest, broker: BrokerRequester
     ) -> Content:
-        status = await broker.ask(GetStatus(limit=MEMBERS_SHOWN), StatusView)
-        filters = AuditFilter(
-            *(request.query.get(name, "").strip().lower() for name in ("event", "by", "about"))
-        )
-        head = (await broker.ask(audit.ListAudit(limit=1), audit.AuditView)).head_sequence
-        before = min(request.get_int_query_parameter("before", default=head + 1), head + 1)
-        rows, oldest = await search_audit_log(broker, filters, before)
+        filters = audit_search.AuditFilter.from_request(request)
+        before = request.get_int_query_parameter("before")
+        view = await audit_search.search(broker, filters, before=before, limit=ROWS_SHOWN)
         return {
-            "entries": build_event_feed_entries(rows, status.members, include_routine=True),
+            "entries": build_event_feed_entries(view.rows, include_routine=True),
             "filters": filters,
-            "head": head,
-            "older": oldest if oldest > 1 else 0,
+            "head": view.head_sequence,
+            "older": view.next_before,
             "checked": self._checked,
         }
 
@@ -125,47 +92,11 @@ class AuditPageHandler:
         return make_redirect_response("/audit")
 
 
-async def search_audit_log(
-    broker: BrokerRequester, filters: AuditFilter, before: int
-) -> tuple[list[audit.AuditLogEntry], int]:
-    """Return matching entries before `before`, oldest first, and where the search stopped."""
-    matches: list[audit.AuditLogEntry] = []
-    window = ROWS_SHOWN if filters == NO_FILTER else PAGE_SIZE
-    lowest = max(1, before - SEARCHED_MAX)
-    end = before
-    while end > lowest and len(matches) < ROWS_SHOWN:
-        start = max(lowest, end - window)
-        pages = _iter_audit_pages(broker, start - 1, end)
-        page_matches = [line async for page in pages for line in page if filters.matches(line)]
-        remaining = ROWS_SHOWN - len(matches)
-        if len(page_matches) > remaining:
-            page_matches = page_matches[-remaining:]
-            start = page_matches[0].sequence
-        matches = page_matches + matches
-        end = start
-    return matches, end
-
-
-async def _iter_audit_pages(
-    broker: BrokerRequester, after: int, before: int, *, full: bool = False
-) -> AsyncIterator[tuple[audit.AuditLogEntry, ...]]:
-    """Yield pages of the entries between two sequence numbers, both exclusive."""
-    while after < before - 1:
-        page_request = audit.ListAudit(
-            after=after, limit=min(PAGE_SIZE, before - after - 1), full=full
-        )
-        rows = (await broker.ask(page_request, audit.AuditView)).rows
-        if not rows:
-            return
-        yield rows
-        after = rows[-1].sequence
-
-
 async def _export_audit_log(_request: HTTPRequest, broker: BrokerRequester) -> HTTPResponse:
     head = (await broker.ask(audit.ListAudit(limit=1), audit.AuditView)).head_sequence
 
     async def stream_export_lines() -> AsyncIterator[bytes]:
-        async for page in _iter_audit_pages(broker, 0, head + 1, full=True):
+        async for page in audit_search.iter_pages(broker, 0, head + 1, full=True):
             yield b"".join(map(encode_export_line, page))
 
     headers = {"Content-Disposition": 'attachment; filename="certmesh-audit.ndjson"'}

@@ -1,7 +1,7 @@
 """The overview page: the services, the problems, recent events and upcoming expiry dates."""
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 
 import msgspec
 from msgspec.structs import replace
@@ -21,7 +21,7 @@ from broker.wire.hosts.approval import (
     ListApprovals,
 )
 from broker.wire.monitoring.checklist import ChecklistView, DismissChecklist, GetChecklist
-from broker.wire.node import GetStatus, MemberListEntry, StatusView
+from broker.wire.node import GetStatus, StatusView
 from workers.console.dashboard_auth import SessionCaller, has_scope
 from workers.console.site import upcoming
 from workers.console.site.deployments import fetch_services
@@ -62,7 +62,7 @@ def build_overview_page_spec(tick_ms: int) -> DashboardPageSpec:
     async def build_page_context(request: HTTPRequest, broker: BrokerRequester) -> Content:
         status = await broker.ask(GetStatus(limit=MEMBERS_SHOWN), StatusView)
         rows = (await broker.ask(ListAudit(limit=EVENTS_READ), AuditView)).rows
-        events = build_event_feed_entries(rows, status.members)
+        events = build_event_feed_entries(rows)
         has_roster = status.node.role in ("primary", "standby")
         problems = collect_health_problems(status)
         states = Counter(host.state for host in status.members if host.state != "revoked")
@@ -112,7 +112,6 @@ DISMISS_CHECKLIST = DashboardPageSpec(
 
 def build_event_feed_entries(
     rows: Iterable[AuditLogEntry],
-    members: Iterable[MemberListEntry],
     *,
     include_routine: bool = False,
 ) -> list[EventFeedEntry]:
@@ -120,9 +119,8 @@ def build_event_feed_entries(
 
     Routine events are omitted unless `include_routine` is set.
     """
-    hosts: Mapping[str, str] = {member.member_id: member.host for member in members}
     return [
-        EventFeedEntry(line, describe_audit_entry(line, hosts), get_event_severity(line))
+        EventFeedEntry(line, describe_audit_entry(line), get_event_severity(line))
         for line in reversed(tuple(rows))
         if include_routine or line.event not in ROUTINE_EVENTS
     ]

@@ -2,6 +2,7 @@
 
 import json
 from pathlib import Path
+from urllib.parse import urlencode
 
 import click
 from msgspec.structs import asdict
@@ -10,6 +11,7 @@ from broker.cli.commands.audit import export as audit_export
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandGroup, pass_session
 from broker.cli.terminal.json_output import to_json_value
+from broker.common.display.audit_text import describe_audit_entry
 from broker.common.display.formatting import format_count, format_rfc3339
 from broker.common.runtime.exit_codes import Exit
 from broker.wire.cluster.audit import (
@@ -41,11 +43,18 @@ def audit() -> None:
 @audit.command()
 @click.option("--after", type=int, default=None, metavar="N", help="Start after entry number N.")
 @click.option("--limit", default=50, show_default=True, help="Maximum number of entries to show.")
+@click.option("--search", metavar="WORDS", help="Show only entries that contain all these words.")
 @pass_session
-def show(ctx: CLIContext, *, after: int | None, limit: int) -> None:
-    """Show audit log entries, by default the most recent."""
-    start = -1 if after is None else after
-    view = ctx.create_api_client().get(f"/v1/audit?after={start}&limit={limit}", AuditView)
+def show(ctx: CLIContext, *, after: int | None, limit: int, search: str | None) -> None:
+    """Show audit log entries, by default the most recent.
+
+    A search ignores case and accents, and shows the most recent matches.
+    """
+    if search:
+        view = _search(ctx, search, after=after or 0, limit=limit)
+    else:
+        start = -1 if after is None else after
+        view = ctx.create_api_client().get(f"/v1/audit?after={start}&limit={limit}", AuditView)
     if ctx.json:
         ctx.screen.print_json("audit-show", to_json_value(view))
         return
@@ -55,12 +64,25 @@ def show(ctx: CLIContext, *, after: int | None, limit: int) -> None:
     )
 
 
+def _search(ctx: CLIContext, words: str, *, after: int, limit: int) -> AuditView:
+    """Search backward until there are `limit` matches. Each request covers a part of the log."""
+    api = ctx.create_api_client()
+    rows: list[AuditLogEntry] = []
+    before = 0
+    while True:
+        query = urlencode({"about": words, "before": before, "limit": limit - len(rows)})
+        view = api.get(f"/v1/audit/search?{query}", AuditView)
+        rows[:0] = (entry for entry in view.rows if entry.sequence > after)
+        before = view.next_before if view.next_before > max(after, 0) + 1 else 0
+        if not before or len(rows) >= limit:
+            return AuditView(tuple(rows), view.head_sequence, before)
+
+
 def _format_audit_row(entry: AuditLogEntry) -> tuple[str, ...]:
     fields = {name: value for name, value in entry.fields.items() if name not in HIDDEN_FIELDS}
     abbreviated = ((name, _abbreviate_field(name, value)) for name, value in fields.items())
-    details = "  ".join(
-        f"{name}={text}" for name, text in abbreviated if text and text != EMPTY_BYTES_TEXT
-    )
+    pairs = (f"{name}={text}" for name, text in abbreviated if text and text != EMPTY_BYTES_TEXT)
+    details = "  ".join((describe_audit_entry(entry), *pairs))
     at = format_rfc3339(entry.at)
     return (str(entry.sequence), at, str(entry.term), entry.event, entry.actor, details)
 

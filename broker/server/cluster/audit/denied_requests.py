@@ -53,6 +53,8 @@ _SUBJECT_FIELDS = (
     "slot_id",
     "name",
     "successor",
+    "label",
+    "person",
 )
 
 

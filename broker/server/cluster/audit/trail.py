@@ -4,10 +4,14 @@ Entries that another subsystem already logs, and high-volume entries, are not co
 includes the sequence number, which locates the full entry in the audit log.
 """
 
+import functools
+from collections.abc import Callable
+from contextlib import suppress
+
 import msgspec
 from msgspec.structs import asdict
 
-from broker.common.errors import BusyError, InternalError, MeshError
+from broker.common.errors import BusyError, InternalError, MeshError, UnknownKindError
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
 from broker.common.units import UnixSeconds
@@ -18,6 +22,7 @@ from broker.server.engine.core.handler import handler
 from broker.server.engine.node.ledger_factory import audit_local_ledger
 from broker.server.engine.peers import gaps
 from broker.server.ledger.journal.audit import AuditReport
+from broker.server.ledger.queries.audit_subjects import find_subject_id
 from broker.server.ledger.rows import JournalRow
 from broker.wire.base import ErrorReply
 from broker.wire.cluster.audit import (
@@ -27,7 +32,7 @@ from broker.wire.cluster.audit import (
     ListAudit,
     VerifyAudit,
 )
-from broker.wire.codec import convert_error_to_reply
+from broker.wire.codec import convert_error_to_reply, decode_journal_record
 from broker.wire.ids import Service
 from broker.wire.journal import facts
 from broker.wire.journal.facts import AnyFact
@@ -52,8 +57,9 @@ def list_audit_entries(
     newest = request.after < 0
     lines: list[AuditLogEntry] = []
     size = 0
+    get_name = functools.cache(audit.ledger.get_subject_name)
     for row in reversed(rows) if newest else rows:
-        line = _journal_row_to_audit_entry(row, full=request.full)
+        line = _journal_row_to_audit_entry(row, get_name, full=request.full)
         size += len(_encoder.encode(line))
         if lines and size > PAGE_BYTES_MAX:
             break
@@ -116,15 +122,22 @@ def _build_verification_reply(
     return convert_error_to_reply(InternalError(f"audit log verification failed: {outcome!r}"))
 
 
-def _journal_row_to_audit_entry(row: JournalRow, *, full: bool) -> AuditLogEntry:
+def _journal_row_to_audit_entry(
+    row: JournalRow, get_name: Callable[[str, str], str], *, full: bool
+) -> AuditLogEntry:
+    fields = decode_record_fields_for_display(row.payload)
+    merged_fields = _decode_merged_fields(row)
+    subject_id = find_subject_id(merged_fields or fields)
     line = AuditLogEntry(
         sequence=row.sequence,
         term=row.term,
         at=UnixSeconds(row.at),
         actor=row.actor,
         event=row.event,
-        fields=decode_record_fields_for_display(row.payload),
+        fields=fields,
         hash=row.hash.hex(),
+        about=get_name(*subject_id) if subject_id else "",
+        merged_fields=merged_fields,
     )
     if not full:
         return line
@@ -135,6 +148,15 @@ def _journal_row_to_audit_entry(row: JournalRow, *, full: bool) -> AuditLogEntry
         previous_hash=row.previous_hash.hex(),
         payload=row.payload,
     )
+
+
+def _decode_merged_fields(row: JournalRow) -> dict[str, object]:
+    if row.event == "merge.adopted":
+        record = decode_journal_record(row.payload)
+        assert isinstance(record, facts.RecordMergedFromFormerPrimary)
+        with suppress(UnknownKindError):  # written by a newer release
+            return decode_record_fields_for_display(record.payload)
+    return {}
 
 
 LOGGED_FACTS: dict[type[AnyFact], EventName] = {

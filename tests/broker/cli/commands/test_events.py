@@ -26,7 +26,7 @@ from broker.wire.journal.hash_chain import decode_record_fields_for_display
 from broker.wire.node import NodeEndpoint
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.cli.fake_console import FakeConsole, RecordedRequest
-from tests.support.cli.sample_views import NOW, status
+from tests.support.cli.sample_views import NOW
 from tests.support.small_mesh import build_console_responses
 
 ID = "cd" * 16
@@ -47,7 +47,7 @@ def test_empty_fields_leave_no_gap_and_other_values_stay_whole() -> None:
         make_audit_log_entry(2, "member.revoked", host="nas", reason=""),
         make_audit_log_entry(3, "member.revoked", host="nas", reason="lost  and found: "),
     )
-    assert [describe_audit_entry(entry, {}) for entry in entries] == [
+    assert [describe_audit_entry(entry) for entry in entries] == [
         "tv was granted validated subdomains of tv.lan",
         "nas was revoked",
         "nas was revoked: lost  and found: ",
@@ -56,19 +56,18 @@ def test_empty_fields_leave_no_gap_and_other_values_stay_whole() -> None:
 
 def test_describe_row_resolves_member_id_to_host_name() -> None:
     renewed = make_audit_log_entry(1, "certificate.renewed", member_id=ID)
-    assert describe_audit_entry(renewed, {ID: "nas"}) == "the certificate of nas was renewed"
-    assert describe_audit_entry(renewed, {}) == "the certificate of host cdcdcdcd was renewed"
+    assert (
+        describe_audit_entry(replace(renewed, about="nas")) == "the certificate of nas was renewed"
+    )
+    assert describe_audit_entry(renewed) == "the certificate of host cdcdcdcd was renewed"
 
 
 def test_describe_row_distinguishes_san_change_from_rename() -> None:
     names = ["web.home", "wiki.home"]
     more = make_audit_log_entry(1, "member.renamed", before="web", host="web", sans=names)
-    assert (
-        describe_audit_entry(more, {})
-        == "the certificate names of web changed: web.home, wiki.home"
-    )
+    assert describe_audit_entry(more) == "the certificate names of web changed: web.home, wiki.home"
     other = make_audit_log_entry(1, "member.renamed", before="nas", host="web", sans=names)
-    assert describe_audit_entry(other, {}) == "nas was renamed to web"
+    assert describe_audit_entry(other) == "nas was renamed to web"
 
 
 @pytest.mark.parametrize(
@@ -87,7 +86,9 @@ def test_audit_description_of_member_moved_event_depends_on_what_changed(
         encode_journal_record(MemberEndpointOrKeyChanged(ID, endpoint, **changed))
     )
     assert (
-        describe_audit_entry(make_audit_log_entry(1, "member.moved", **fields), {ID: "nas"})
+        describe_audit_entry(
+            replace(make_audit_log_entry(1, "member.moved", **fields), about="nas")
+        )
         == expected
     )
 
@@ -109,7 +110,7 @@ def test_audit_description_of_member_moved_event_depends_on_what_changed(
 def test_record_with_several_uses_is_described_by_its_use(record, actor, word) -> None:
     fields = decode_record_fields_for_display(encode_journal_record(record))
     entry = make_audit_log_entry(1, record.__struct_config__.tag, **fields)
-    assert word in describe_audit_entry(replace(entry, actor=actor), {})
+    assert word in describe_audit_entry(replace(entry, actor=actor))
 
 
 def test_describe_row_distinguishes_acme_client_from_joining_host() -> None:
@@ -117,26 +118,26 @@ def test_describe_row_distinguishes_acme_client_from_joining_host() -> None:
         1, "acme.account_bound", guest_id=ID, source="10.0.0.9", client="certbot"
     )
     expected = "an ACME client registered from 10.0.0.9 with the EAB key of ann: certbot"
-    assert describe_audit_entry(known, {}) == expected
+    assert describe_audit_entry(known) == expected
     fields = {"host": "web.home", "source": "10.0.0.9", "sans": ["web.home"]}
     asks = make_audit_log_entry(1, "approval.pending", method="acme", **fields)
     assert (
-        describe_audit_entry(asks, {})
+        describe_audit_entry(asks)
         == "an ACME client at 10.0.0.9 requested certificates for web.home"
     )
     host = make_audit_log_entry(1, "approval.pending", method="totp", **fields)
-    assert describe_audit_entry(host, {}) == "web.home at 10.0.0.9 requested to join"
+    assert describe_audit_entry(host) == "web.home at 10.0.0.9 requested to join"
 
 
 def test_describe_row_handles_empty_fields_braces_and_unknown_events() -> None:
     assert (
-        describe_audit_entry(make_audit_log_entry(1, "member.revoked", host="pi", reason=""), {})
+        describe_audit_entry(make_audit_log_entry(1, "member.revoked", host="pi", reason=""))
         == "pi was revoked"
     )
     assert "{host}" in describe_audit_entry(
-        make_audit_log_entry(1, "member.joined", host="{host}{0}"), {}
+        make_audit_log_entry(1, "member.joined", host="{host}{0}")
     )
-    assert describe_audit_entry(make_audit_log_entry(1, "moon.risen"), {}) == "moon.risen"
+    assert describe_audit_entry(make_audit_log_entry(1, "moon.risen")) == "moon.risen"
 
 
 def test_events_prints_one_line_per_journal_entry_oldest_first(
@@ -165,7 +166,6 @@ def test_events_follow_reconnects_and_resumes_after_the_last_received_event(
 ) -> None:
     first = AuditView((make_audit_log_entry(4, "ca.locked"),), 4)
     console.answer("GET", "/v1/audit?after=-1&limit=1", first)
-    console.answer("GET", "/v1/status", status())
     stream = b"".join(
         b"id: %d\ndata: %s\n\n" % (one.sequence, msgspec.json.encode(one))
         for one in (
