@@ -719,7 +719,7 @@ def test_repeated_denials_are_collapsed_in_activity_feed(
         dashboard_server.mesh.write("action.refused", "ann", **refused)
     navigate_to_path(page, "/")
     first = page.locator("#feed li")
-    expect(first.nth(0)).to_contain_text("create-invite for nas was rejected")
+    expect(first.nth(0)).to_contain_text("create an invite (nas) was rejected")
     expect(first.nth(0)).to_contain_text("(50 times)")
     expect(first.nth(1)).to_contain_text("kitchen")
 
