@@ -363,22 +363,28 @@ class Deployment(Body, frozen=True):
     @property
     def marked_problem(self) -> Sentence:
         """`problem` and `detail` quote the host's stored report, which has only text."""
-        return stored_wording.read_commands(self.problem)
+        return stored_wording.read_commands(self.problem).assume_host(self.host)
 
     @property
     def marked_detail(self) -> Sentence:
-        return stored_wording.read_commands(self.detail)
+        return stored_wording.read_commands(self.detail).assume_host(self.host)
 
     @property
     def action(self) -> Action:
         if self.command:
-            return build_action(self.command, self.host, self.marked_advice)
-        return build_action(advice=self.marked_hint)
+            return build_action(self.command, self.host, self._place(self.marked_advice))
+        return build_action(advice=self._place(self.marked_hint))
+
+    def _place(self, advice: Sentence) -> Sentence:
+        """A service is repaired on its host, but the primary can renew a host's certificate."""
+        return advice.assume_host(self.host) if self.kind == "service" else advice
 
     @property
     def warning(self) -> Wording:
         """The problem with its hint, or "" if there is none."""
-        return sentences.join(": ", filter(None, (self.marked_problem, self.marked_hint)))
+        return sentences.join(
+            ": ", filter(None, (self.marked_problem, self._place(self.marked_hint)))
+        )
 
 
 class ListDeployments(Request, frozen=True, tag="list-deployments"):
