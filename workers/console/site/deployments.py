@@ -50,7 +50,8 @@ async def _build_page_context(request: HTTPRequest, broker: BrokerRequester) -> 
     pages = PAGES_MAX if first.limit == ListDeployments().limit else 1
     services = await fetch_services(broker, status, first, pages)
     has_roster = status.node.role in {"primary", "standby"}
-    guests = (await fetch_guests(broker, ListGuests())).guests if has_roster else ()
+    grants = ListGuests(services_only=True)
+    guests = (await fetch_guests(broker, grants)).guests if has_roster else ()
     added = {(entry.host, entry.name) for entry in services.entries if entry.kind == "service"}
     return {
         "services": services,
