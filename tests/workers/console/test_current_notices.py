@@ -65,8 +65,8 @@ def test_overview_says_that_alerts_fail_and_why_until_they_work(net, session):
     failure = WorkerHeartbeat(1, 60_000, last_error="webhook: connection refused")
     net.atlas.ask(Service.NOTIFY, failure, Reply)
     problems = get_section(session.open("/"), "problems")
-    assert "<p>alerts are not being delivered: webhook: connection refused" in problems
-    assert "notify test" in problems
+    for part in ("<p>alerts are not reaching", "webhook: connection refused", "notify test"):
+        assert part in problems
     net.atlas.ask(Service.NOTIFY, WorkerHeartbeat(2, 60_000), Reply)
     assert "webhook" not in get_section(session.open("/"), "problems")
 
