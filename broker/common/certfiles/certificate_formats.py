@@ -32,7 +32,8 @@ KDF_ROUNDS = 50_000
 
 def build_csr(key: PrivateKey, label: str) -> bytes:
     """Return a DER CSR for `key`. It includes a common name, which older software requires."""
-    subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, label[:64])])
+    name = label.encode()[:64].decode(errors="ignore")
+    subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, name)])
     builder = x509.CertificateSigningRequestBuilder().subject_name(subject)
     return builder.sign(key, hashes.SHA256()).public_bytes(Encoding.DER)
 
