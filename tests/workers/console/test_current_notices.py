@@ -1,5 +1,7 @@
 """Notices are current and readable."""
 
+import re
+
 import pytest
 from msgspec.structs import replace
 
@@ -69,6 +71,14 @@ def test_overview_says_that_alerts_fail_and_why_until_they_work(net, session):
         assert part in problems
     net.atlas.ask(Service.NOTIFY, WorkerHeartbeat(2, 60_000), Reply)
     assert "webhook" not in get_section(session.open("/"), "problems")
+
+
+def test_age_of_a_problem_does_not_continue_its_sentence(net, session):
+    report(net.mesh, replace(issue(net.mesh), **BROKEN))
+    session.open("/")
+    net.mesh.run(70_000)
+    problems = get_section(session.open("/"), "problems")
+    assert re.search(r'expires in \w+ <small class="below">First seen ', problems), problems
 
 
 def test_nominated_host_is_not_offered_again_and_can_take_over_once_ready(net, session):
