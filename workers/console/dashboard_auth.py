@@ -155,6 +155,13 @@ class SessionCaller(Caller, frozen=True, kw_only=True):
     by_certificate: bool = False
 
 
+def identify_login(caller: Caller) -> tuple[str, str]:
+    """Operators can share a name. A certificate has no lasting session, but a name of its own."""
+    if isinstance(caller, SessionCaller) and not caller.by_certificate:
+        return caller.operator, caller.session.browser_key
+    return caller.operator, ""
+
+
 def check_same_origin(credentials: RequestCredentials, scheme: str = "http") -> None:
     """Raise ForbiddenError for a cross-origin request that changes state (CSRF protection).
 

@@ -10,7 +10,7 @@ from broker.common.errors import MeshError
 from broker.common.units import UnixSeconds
 from broker.wire.certificates.phone_link import PhoneLink
 from broker.wire.command_spans import pack
-from workers.console.dashboard_auth import SessionCaller
+from workers.console.dashboard_auth import identify_login
 from workers.console.phone_links.handover import Handover, RevokedLinkError
 from workers.shared.httpserver.routes import Caller
 from workers.shared.trust_page.content import TrustPageContent
@@ -52,7 +52,7 @@ class Link:
         return self.works and not self.view.sent_to
 
     def is_made_by(self, caller: Caller) -> bool:
-        return _identify_login(caller) == _identify_login(self.maker)
+        return identify_login(caller) == identify_login(self.maker)
 
     async def check_revocation(self) -> None:
         """Ask the CA each time, because access can be ended on any host."""
@@ -88,10 +88,3 @@ class Link:
 def add_error(view: PhoneLink, error: MeshError) -> PhoneLink:
     parts = filter(None, (error.marked_detail, error.marked_hint))
     return replace(view, **pack(error=sentences.join("; ", parts)))
-
-
-def _identify_login(caller: Caller) -> tuple[str, str]:
-    """Operators can share a name. A certificate has no lasting session, but a name of its own."""
-    if isinstance(caller, SessionCaller) and not caller.by_certificate:
-        return caller.operator, caller.session.browser_key
-    return caller.operator, ""

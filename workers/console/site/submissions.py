@@ -16,7 +16,7 @@ import msgspec
 
 from broker.common.errors import BusyError, ConflictError
 from broker.wire.base import Body, RedactedRepr
-from workers.console.dashboard_auth import SessionCaller
+from workers.console.dashboard_auth import SessionCaller, identify_login
 from workers.console.site.page_spec import Content
 from workers.console.site.render import SEE_OTHER
 from workers.shared.httpserver.routes import HTTPRequest, HTTPResponse
@@ -49,7 +49,7 @@ class Submission(RedactedRepr, Body, frozen=True):
 
 
 class _Key(NamedTuple):
-    login: str
+    login: tuple[str, str]
     digest: bytes
 
 
@@ -79,7 +79,7 @@ class SubmissionMemory:
         if not submission.token or not isinstance(request.caller, SessionCaller):
             return await act()
         content = msgspec.msgpack.encode((request.head.target, request.query, submission.raw))
-        key = _Key(_identify_login(request.caller), hashlib.sha256(content).digest())
+        key = _Key(identify_login(request.caller), hashlib.sha256(content).digest())
         if key not in self._results:
             self._require_first(key, submission.token)
             self._make_room(key.login)
@@ -89,7 +89,7 @@ class SubmissionMemory:
         return await asyncio.shield(self._results[key])
 
     def forget_login(self, caller: SessionCaller) -> None:
-        login = _identify_login(caller)
+        login = identify_login(caller)
         for key in [key for key in self._timers if key.login == login]:
             self._forget(key)
 
@@ -105,7 +105,7 @@ class SubmissionMemory:
                 hint="nothing was done this time; if it is still needed, submit the form once more",
             )
 
-    def _make_room(self, login: str) -> None:
+    def _make_room(self, login: tuple[str, str]) -> None:
         """Also forget the login's redirects: this submission may undo what those did."""
         for key in [key for key in self._timers if key.login == login]:
             if _is_redirect(self._results[key].result()):
@@ -129,11 +129,6 @@ class SubmissionMemory:
             self._forgotten[key] = None
         if len(self._forgotten) > FORGOTTEN_MAX:
             self._forgotten.popitem(last=False)
-
-
-def _identify_login(caller: SessionCaller) -> str:
-    """A certificate's session lasts for one request, so its person stands for it."""
-    return caller.operator if caller.by_certificate else caller.session.browser_key
 
 
 def _is_redirect(result: Result) -> bool:
