@@ -89,13 +89,14 @@ class GuestCertificate(Body, frozen=True):
 class ListGuests(Request, frozen=True, tag="list-guests"):
     """List active or revoked guests in label order, starting after the cursor `after`.
 
-    `services_only` leaves the devices out of each page, which may then be empty.
+    `services_only` and `search` leave guests out of each page, which may then be empty.
     """
 
     after: Text = ""
     limit: Count = 200
     revoked: bool = False
     services_only: bool = False
+    search: Text = ""
 
 
 class GuestsView(Reply, frozen=True, tag="guests-view"):

@@ -9,6 +9,7 @@ from typing import Any, override
 
 from msgspec.structs import replace
 
+from broker.common import folding
 from broker.common.display.health import describe_deployment
 from broker.common.errors import NotFoundError
 from broker.common.units import UnixSeconds
@@ -253,7 +254,10 @@ class SampleMesh:
             ListMembers: self._list_members,
             GetMember: self._get_member,
             GetRevocationPropagation: lambda request: self._make_revocation_reply(request.host),
-            ListGuests: lambda _request: GuestsView(GUESTS, len(GUESTS)),
+            ListGuests: lambda request: GuestsView(
+                tuple(g for g in GUESTS if folding.matches(request.search, g.label, *g.names)),
+                len(GUESTS),
+            ),
             ListOwners: lambda _request: OwnersView(OWNED, len(OWNED)),
             GetDisplayNames: lambda _request: DisplayNames({}),
             GetLabelHistory: lambda _request: LabelHistory(has_other_owner=False),

@@ -20,7 +20,7 @@ from broker.wire.certificates.guests import (
 from broker.wire.people.access import AccessKind
 from workers.console.phone_links.handover import has_dashboard_grant
 from workers.console.site.owners import OwnerForm, find_owner, get_entered_owner, set_owner
-from workers.console.site.page_spec import SEARCH, Content, DashboardPageSpec, matches_search
+from workers.console.site.page_spec import SEARCH, Content, DashboardPageSpec
 from workers.console.site.render import make_redirect_response
 from workers.shared.httpserver.routes import (
     BrokerRequester,
@@ -53,9 +53,9 @@ async def _build_guests_page_context(request: HTTPRequest, broker: BrokerRequest
     after = request.query.get("after", "")
     guests: list[GuestListEntry] = []
     for _ in range(READS_MAX):
-        view = await broker.ask(validate_request(ListGuests(after, READ_SIZE, revoked)), GuestsView)
-        listed = (guest for guest in view.guests if revoked or not guest.host)
-        guests += (guest for guest in listed if matches_search(request, guest.label, *guest.names))
+        question = ListGuests(after, READ_SIZE, revoked, search=request.query.get(SEARCH.name, ""))
+        view = await broker.ask(validate_request(question), GuestsView)
+        guests += (guest for guest in view.guests if revoked or not guest.host)
         after = view.next_after
         if not after or len(guests) >= ROWS_MIN:
             break
