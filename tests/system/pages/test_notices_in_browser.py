@@ -31,6 +31,8 @@ def test_new_standby_is_not_offered_again_and_a_reload_shows_how_to_hand_over(ma
         net.atlas.ask(Service.NOTIFY, failure, Reply)
         page.reload()
         expect(page.locator("#problems")).to_contain_text("alerts are not reaching")
+        page.get_by_text("Underlying error").click()
+        expect(page.get_by_text("webhook: connection refused")).to_be_visible()
         check_both_widths(page, tmp_path / "overview")
 
         page.goto(f"{page.url}continuity")
