@@ -35,7 +35,8 @@ def _is_same_backend(given: str, recorded: str) -> bool:
     """A record has the full name where a search domain completed the one that was given."""
     if not (given and recorded):
         return False
-    ours, theirs = applications.parse_backend(given), applications.parse_backend(recorded)
+    ours = applications.parse_backend(given)
+    theirs = applications.parse_backend(recorded)
     if ours is None or theirs is None:
         return given == recorded
     return ours.port == theirs.port and ours.host in {theirs.host, theirs.host.partition(".")[0]}
