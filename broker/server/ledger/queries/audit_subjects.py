@@ -12,19 +12,21 @@ from broker.server.ledger.transactions import Store
 from broker.wire.hosts.approval import SERVICE_METHOD
 
 _GUEST = """SELECT g.label || COALESCE('@' || m.host, '')
-    FROM guests g LEFT JOIN members m ON m.member_id = g.owner WHERE g.guest_id = """
-_GUEST_OF_ACCOUNT = "(SELECT guest_id FROM acme_accounts WHERE account_id = {})"
+    FROM guests g LEFT JOIN members m ON m.member_id = g.owner WHERE g.guest_id = ?"""
+_ACCOUNT = _GUEST.replace("?", "(SELECT guest_id FROM acme_accounts WHERE account_id = ?)")
+_ORDER = _ACCOUNT.replace("?", "(SELECT account_id FROM acme_orders WHERE order_id = ?)")
+_INVITE = """SELECT host FROM invites WHERE invite_id = ?1
+    UNION ALL SELECT pattern FROM reusable_invites WHERE invite_id = ?1"""
+_REVIEW = """SELECT COALESCE(m.host, r.subject) FROM reviews r
+    LEFT JOIN thefts t ON t.review_id = r.review_id
+    LEFT JOIN members m ON m.member_id = t.member_id WHERE r.review_id = ?"""
 _SELECT_NAME = {
     "member_id": "SELECT host FROM members WHERE member_id = ?",
-    "guest_id": _GUEST + "?",
-    "account_id": _GUEST + _GUEST_OF_ACCOUNT.format("?"),
-    "order_id": _GUEST
-    + _GUEST_OF_ACCOUNT.format("(SELECT account_id FROM acme_orders WHERE order_id = ?)"),
-    "invite_id": """SELECT host FROM invites WHERE invite_id = ?1
-        UNION ALL SELECT pattern FROM reusable_invites WHERE invite_id = ?1""",
-    "review_id": """SELECT COALESCE(m.host, r.subject) FROM reviews r
-        LEFT JOIN thefts t ON t.review_id = r.review_id
-        LEFT JOIN members m ON m.member_id = t.member_id WHERE r.review_id = ?""",
+    "guest_id": _GUEST,
+    "account_id": _ACCOUNT,
+    "order_id": _ORDER,
+    "invite_id": _INVITE,
+    "review_id": _REVIEW,
     "token_id": "SELECT name FROM tokens WHERE token_id = ?",
 }
 _SELECT_APPROVAL = "SELECT host, method, source, sans FROM approvals WHERE approval_id = ?"
