@@ -49,7 +49,8 @@ class EndAccessAnswer(Reply, frozen=True, tag="end-access-answer"):
     services that stay, as all do that the person does not own. `kept` matched `keep`.
     `allowed_kinds` are those that the caller may end.
     `sessions` of the dashboard may outlast the rest; the revocation report lists those that do.
-    `sites` are those whose lists the person leaves.
+    `sites` are those whose lists the person leaves. If nobody has exactly this name, `suggested`
+    are the people who have it apart from accents or spacing. They keep their sites.
 
     `unmatched` names found nothing. `may_sign_in` says that no block is known to cover the person;
     `blocked` are similar people who have one. `problems` are revocations that failed or fell
@@ -76,3 +77,4 @@ class EndAccessAnswer(Reply, frozen=True, tag="end-access-answer"):
     allowed_kinds: tuple[AccessKind, ...] = ()
     sessions: tuple[Access, ...] = ()
     sites: tuple[ids.Text, ...] = ()
+    suggested: tuple[ids.Text, ...] = ()

@@ -131,3 +131,57 @@ def test_last_site_of_a_person_without_a_phone_can_be_checked_again(net, admin):
     assert PHOTOS in get_section(admin.open("/people/anna", shown=PHOTOS), "sites")
     admin.open("/people/anna", sites=PHOTOS)
     assert net.list_sites_of("anna") == ["photos"]
+
+
+@pytest.mark.parametrize(
+    ("stored", "typed"),
+    [(SORTED[2], "Ibrahim Yilmaz"), ("Jürgen Groß", "Jurgen Gross"), (SORTED[3], "Renée")],
+)
+def test_end_access_leads_to_the_person_who_is_spelled_differently(net, admin, stored, typed):
+    make_device(net.atlas, "pixel", stored)
+    allow(net.atlas, stored, "photos")
+    path = f"/access/end?name={quote(typed)}"
+    assert "device%3Apixel" not in admin.open(path)
+    for page in (admin.open(path), admin.open(path, reason="left")):
+        link = re.search(r'<p id="suggested".*?href="([^"]*)">(.*?)</a>', page)
+        assert link is not None
+        assert link[2] == stored
+    assert (list_devices(net), net.list_sites_of(stored.lower())) == (["pixel"], ["photos"])
+    page = admin.open(link[1], reason="left", confirmed="device%3Apixel")
+    assert 'id="suggested"' not in page
+    assert (list_devices(net), net.list_sites_of(stored.lower())) == ([], [])
+
+
+def test_result_says_that_a_look_alike_keeps_their_sites(net, admin):
+    make_device(net.atlas, "pixel", SORTED[3])
+    allow(net.atlas, SORTED[3], "photos")
+    page = admin.open(f"/access/end?name={quote('Renée')}", reason="x", confirmed="device%3Apixel")
+    assert "may still have" in get_heading(page)
+    assert f"owned by {SORTED[3]}" in get_section(page, "ended")
+
+
+@pytest.mark.parametrize("space", ["\u3000", "\u00a0"])
+def test_any_space_in_a_name_is_an_ordinary_one(net, admin, space):
+    typed = f"山田{space}太郎"
+    admin.open("/phone", person=typed, label="pixel", sites=PHOTOS)
+    assert list_people(admin.open("/people")) == ["山田 太郎"]
+    assert net.list_sites_of("山田 太郎") == ["photos"]
+    end_person(net.atlas, typed)
+    assert (list_devices(net), net.list_sites_of("山田 太郎")) == ([], [])
+
+
+@pytest.mark.parametrize("name", ["an\u200bna", PERSIAN * 9])
+def test_refused_name_is_shown_without_an_escape(admin, name):
+    assert "\\u200" not in admin.open("/phone", 400, person=name, label="pixel")
+
+
+def test_refused_look_alike_has_a_link_to_the_existing_person(net, admin):
+    make_device(net.atlas, "pixel", "Zoe Smith")
+    assert 'href="/people/zoe%20smith"' in admin.open("/phone", 409, person="zoe  smith")
+
+
+def test_audit_log_shows_names_as_typed(net, admin):
+    make_device(net.atlas, "pixel", "Zoe Smith")
+    allow(net.atlas, "Zoe Smith", "photos")
+    rows = get_section(admin.open("/audit?about=zoe"), "rows")
+    assert ("admits Zoe Smith" in rows, "zoe smith" in rows) == (True, False)

@@ -10,6 +10,7 @@ from broker.common.units import UnixSeconds
 from broker.wire.cluster import audit
 from broker.wire.cluster.audit import VERIFY_TIMEOUT_MS
 from workers.console import audit_search
+from workers.console.site import people
 from workers.console.site.mesh import build_event_feed_entries
 from workers.console.site.page_spec import Content, DashboardPageSpec, NonJSONReplyPlaceholder
 from workers.console.site.render import make_redirect_response
@@ -74,8 +75,10 @@ class AuditPageHandler:
         filters = audit_search.AuditFilter.from_request(request)
         before = request.get_int_query_parameter("before")
         view = await audit_search.search(broker, filters, before=before, limit=ROWS_SHOWN)
+        names = {} if request.caller.lacks_admin_scope else await people.fetch_display_names(broker)
+        rows = (_show_person_as_typed(row, names) for row in view.rows)
         return {
-            "entries": build_event_feed_entries(view.rows, include_routine=True),
+            "entries": build_event_feed_entries(rows, include_routine=True),
             "filters": filters,
             "head": view.head_sequence,
             "older": view.next_before,
@@ -90,6 +93,13 @@ class AuditPageHandler:
         )
         self._checked = HashChainVerificationResult(verdict, wall_clock_s())
         return make_redirect_response("/audit")
+
+
+def _show_person_as_typed(entry: audit.AuditLogEntry, names: dict[str, str]) -> audit.AuditLogEntry:
+    field = "name" if entry.event == "site.granted" else "person"
+    if shown := names.get(str(entry.fields.get(field))):
+        return msgspec.structs.replace(entry, fields={**entry.fields, field: shown})
+    return entry
 
 
 async def _export_audit_log(_request: HTTPRequest, broker: BrokerRequester) -> HTTPResponse:

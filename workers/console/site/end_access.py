@@ -37,8 +37,10 @@ def _build_dry_run(request: HTTPRequest) -> EndAccess:
 async def _preview(request: HTTPRequest, broker: BrokerRequester) -> Content:
     answer = await broker.ask(validate_request(_build_dry_run(request)), EndAccessAnswer)
     reason = request.body.reason if isinstance(request.body, EndAccessForm) else ""
-    selectable = [one for one in answer.similar if one.kind in answer.allowed_kinds]
-    unchosen = (*answer.forbidden, *answer.similar, *answer.servers)
+    # A suggested person's own page ends all of their access, and not only what has a box.
+    similar = [one for one in answer.similar if one.person not in answer.suggested]
+    selectable = [one for one in similar if one.kind in answer.allowed_kinds]
+    unchosen = (*answer.forbidden, *similar, *answer.servers)
     return {
         **_describe(answer),
         "selectable": selectable,

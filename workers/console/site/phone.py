@@ -6,7 +6,7 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from broker.common import folding
+from broker.common import folding, person_names
 from broker.common.errors import MalformedMessageError, MeshError
 from broker.wire.base import Body
 from broker.wire.certificates.phone_link import CreatePhoneLinkBody, PhoneLink
@@ -51,7 +51,7 @@ def _make_label(text: str) -> str:
 
 async def _suggest_label(broker: BrokerRequester, person: str) -> str:
     """Return a name after the owner that is free and was never anybody else's, or ""."""
-    stem = _make_stem(person.strip().lower()) if person.strip() else ""
+    stem = _make_stem(person_names.normalize(person)) if person.strip() else ""
     for suffix in SUFFIXES if stem else ():
         label = stem + suffix
         device = await find_device(broker, label)
@@ -72,13 +72,14 @@ async def _show_form(request: HTTPRequest, broker: BrokerRequester) -> Content:
     form = request.body if isinstance(request.body, PhoneForm) else PhoneForm(person=person)
     suggestion = await _suggest_label(broker, form.person)
     is_admin = not request.caller.lacks_admin_scope
-    name = form.person.strip().lower()
+    name = person_names.normalize(form.person)
     lists = None if person else await site_lists.fetch(broker)
+    existing = await new_person.find_existing(request, broker, name, lists)
     return {
         "form": form,
         "is_known": bool(person),
-        "exists": await new_person.is_taken(request, broker, name),
-        "needs_admin": bool(site_lists.list_sites_of(lists, name)),
+        "existing": existing,
+        "needs_admin": bool(site_lists.list_sites_of(lists, existing)),
         "suggestion": suggestion,
         "sites": lists.sites if lists and is_admin else (),
     }
@@ -125,7 +126,7 @@ def build_phone_page_specs(load_links: LoadLinks) -> tuple[DashboardPageSpec, ..
                 "the device needs a name in Latin letters or digits",
                 hint="enter one, such as work-phone",
             )
-        name = form.person.strip().lower()
+        name = person_names.normalize(form.person)
         await new_person.check(request, broker, name, form.sites)
         body = CreatePhoneLinkBody(
             label, form.person, is_new_only=bool(form.person), is_root_optional=form.optional_root

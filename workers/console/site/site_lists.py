@@ -6,6 +6,7 @@ from urllib.parse import quote, urlencode
 
 from msgspec.structs import replace
 
+from broker.common import person_names
 from broker.common.errors import MeshError
 from broker.wire.base import Body
 from broker.wire.ids import Text
@@ -64,7 +65,7 @@ class Outcome(NamedTuple):
 
     @classmethod
     def parse(cls, request: HTTPRequest) -> Outcome:
-        person = request.parameters["name"].strip().lower()
+        person = person_names.normalize(request.parameters["name"])
         lists = {name: request.query.get(name, "").split() for name in _LISTS}
         return cls(person, link=request.query.get("link", ""), **lists)
 

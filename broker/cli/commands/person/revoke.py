@@ -25,6 +25,7 @@ from broker.common.errors import (
 )
 from broker.common.runtime.exit_codes import Exit
 from broker.common.sentences import Command
+from broker.wire.monitoring.problems import ProblemCode
 from broker.wire.people.access import AccessKind, ListOwners
 from broker.wire.people.end_access import NAMES_MAX, EndAccess, EndAccessAnswer
 
@@ -89,6 +90,7 @@ def revoke(
         _print_plan(ctx, plan)
     for problem in revocation_report.iter_plan_warnings(plan, ctx.format_command):
         ctx.screen.warn(problem.code, problem.marked_text, problem.subject)
+    _warn_of_suggested(ctx, plan)
     payload = {"person": person, "access": list(map(to_json_value, plan.access)), "changed": False}
     payload |= {"sites": list(plan.sites)} | site_states.to_json({})
     status: int = Exit.ATTENTION if plan.needs_attention else Exit.OK
@@ -116,6 +118,13 @@ def _note_consequences(ctx: CLIContext, plan: EndAccessAnswer) -> None:
     for one in () if ctx.json else found:
         if one.kind is AccessKind.DEVICE and enforcement.may_have_dashboard_grant(ctx, one.name):
             ctx.screen.print_note(f"revoking the device {one.name} also ends its dashboard access")
+
+
+def _warn_of_suggested(ctx: CLIContext, plan: EndAccessAnswer) -> None:
+    for person in plan.suggested:
+        command = ctx.format_command(f"person revoke {shlex.quote(person)}")
+        text = f"no person has exactly this name; if you mean {person}, end their access: "
+        ctx.screen.warn(ProblemCode.ACCESS_REMAINS, text + command, person)
 
 
 def _ask_about_similar(ctx: CLIContext, plan: EndAccessAnswer) -> tuple[str, ...]:

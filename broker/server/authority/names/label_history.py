@@ -5,7 +5,7 @@ only the lists in use, so the warning is conditional. A person whose access was 
 same as a later one with that name.
 """
 
-from broker.server.authority.names import owners
+from broker.common import person_names
 from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.queries.split_brain_merge import HistoryRecord
 from broker.server.ledger.rows import GuestRow
@@ -69,7 +69,7 @@ def _has_owner_left(ledger: Ledger, device: GuestRow) -> bool:
 
 
 def _is_named(device: GuestRow, ending: AccessEnded) -> bool:
-    name = owners.normalize(ending.person).partition("@")[0]
+    name = person_names.normalize(ending.person).partition("@")[0]
     return name in device.label or device.label in ending.also
 
 

@@ -2,10 +2,10 @@
 
 import shlex
 
+from broker.common import person_names
 from broker.common.errors import ConflictError, ForbiddenError
 from broker.common.sentences import Command, Sentence
 from broker.common.units import Millis
-from broker.server.authority.names import owners
 from broker.server.authority.sites import device_trust, lists
 from broker.server.engine.node.state import NodeState
 from broker.server.ledger.ledger import Ledger
@@ -16,7 +16,7 @@ from broker.wire.monitoring.problems import Problem, ProblemCode, build_warning
 def require_unlisted(ledger: Ledger, label: str, person: str) -> None:
     """Refuse a caller without the scope `admin` a device that is listed, or whose owner is."""
     guest_ids = [one.guest_id for one in ledger.list_active_guests_by_label(label)]
-    people = {owners.normalize(person), *map(ledger.get_person, guest_ids)}
+    people = {person_names.normalize(person), *map(ledger.get_person, guest_ids)}
     if any(map(ledger.is_person_listed, people)) or any(map(ledger.is_machine_listed, guest_ids)):
         raise ForbiddenError(
             f"{label} or its owner is on a site's list, so only an administrator can add it or "

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from functools import cache, cached_property, partial
 from typing import NamedTuple
 
-from broker.common import folding
+from broker.common import folding, person_names
 from broker.common.errors import MalformedMessageError, NotFoundError
 from broker.common.sentences import Command, Sentence, Wording
 from broker.server.authority.names import owners
@@ -35,7 +35,7 @@ class Identity(NamedTuple):
 
 def normalize(text: str) -> str:
     """Return a name as the lists have it."""
-    name = owners.normalize(text)
+    name = person_names.normalize(text)
     return MEMBER_PREFIX + name.removeprefix(HOST_PREFIX) if name.startswith(HOST_PREFIX) else name
 
 
@@ -118,13 +118,14 @@ class Directory:
             found = self._find_deviceless(normalize(text), now)
         if found is None:
             raise NotFoundError(
-                f"no person or machine is named {text[:80]!r}",
+                f"no person or machine is named {person_names.quote(text)}",
                 hint=self.advise(text),
                 reason=Reason.NAME_UNKNOWN,
             )
         if len(found.name.encode()) > NAME_BYTES_MAX:
             raise MalformedMessageError(
-                f"{found.name[:80]!r} is longer than the {NAME_BYTES_MAX} bytes that a list allows",
+                f"{person_names.quote(found.name)} is longer than the {NAME_BYTES_MAX} bytes that "
+                "a list allows",
                 hint="use a shorter name",
             )
         return found

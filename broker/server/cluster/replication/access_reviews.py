@@ -6,6 +6,7 @@ a lost phone, and a revoked SSH key is refused for good.
 
 from collections.abc import Callable, Iterator
 
+from broker.common import person_names
 from broker.server.authority.names import owners
 from broker.server.authority.revocation import record as revocation
 from broker.server.authority.revocation.reviews import open_merge_conflict_review
@@ -76,7 +77,7 @@ def _iter_remaining(
 def _covers(ending: facts.AccessEnded, credential: owners.Credential) -> bool:
     if credential.name in ending.keep:
         return False
-    person = owners.normalize(ending.person)
+    person = person_names.normalize(ending.person)
     is_named = credential.name in {person, ending.person, *ending.also}
     return person in credential.people or (is_named and credential.kind is not AccessKind.HOST)
 

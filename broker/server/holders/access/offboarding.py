@@ -21,6 +21,7 @@ from broker.common.errors import (
     StorageError,
 )
 from broker.common.sentences import Command, Sentence, Wording
+from broker.server.authority.names import owners
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.holders.access import lookup
@@ -135,6 +136,7 @@ def _plan(
     servers = _of_kind(found, AccessKind.HOST, AccessKind.SERVICE)
     unmatched = _list_unmatched(request, own, personal, is_listed=bool(sites))
     may_sign_in = view.has_sign_in and not _of_kind(found, AccessKind.SIGN_IN)
+    suggested = owners.suggest_people(primary.access.ledger, request.person, primary.caller.now)
     return wire.EndAccessAnswer(
         request.person,
         chosen,
@@ -147,10 +149,11 @@ def _plan(
         may_sign_in=may_sign_in,
         blocked=view.blocked,
         gap=view.gap,
-        needs_attention=bool(unmatched) or may_sign_in,
+        needs_attention=bool(unmatched or suggested) or may_sign_in,
         allowed_kinds=allowed,
         sessions=_of_kind(found, AccessKind.SESSION),
         sites=sites,
+        suggested=tuple(suggested[: wire.NAMES_MAX]),
     )
 
 

@@ -2,6 +2,7 @@
 
 from base64 import urlsafe_b64encode
 
+from broker.common import person_names
 from broker.common.errors import ConflictError
 from broker.common.settings.advertised_addresses import split_host_and_port
 from broker.server.authority.names import label_history, owners
@@ -57,7 +58,7 @@ def create_guest_eab_credentials(
     created = guest is None
     problems: tuple[Problem, ...] = ()
     if guest is None:
-        person = owners.normalize(request.person)
+        person = person_names.normalize(request.person)
         problems = label_history.warn_if_passed(acme.ledger, request.label, person)
         lifetime_s = GUEST_ACME_LIFETIME_S
         params = NewGuestParams(

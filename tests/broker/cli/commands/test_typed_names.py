@@ -23,3 +23,11 @@ def test_list_is_sorted_and_typed_and_json_keeps_the_stored_names(real_mesh, cer
     assert "McKay" in certmesh("person", "show", "mckay").out
     listed = certmesh("person", "list", "--json").body
     assert {one["person"] for one in listed["access"]} == {"åsa", "mckay", "zoë"}
+
+
+def test_revoke_suggests_the_person_with_accents_and_ends_nothing(real_mesh, certmesh):
+    make_device(real_mesh["atlas"], "pixel", "Jürgen Groß")
+    for option in ("--dry-run", "--yes"):
+        result = certmesh("person", "revoke", "Jurgen Gross", option)
+        assert "person revoke 'jürgen groß'" in " ".join(result.err.split())
+    assert real_mesh["atlas"].broker.ledger.list_owned_client_devices()

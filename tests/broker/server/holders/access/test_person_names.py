@@ -155,3 +155,10 @@ def test_spelling_survives_a_failover(make_mesh):
     stop_primary_and_await_failover(mesh)
     with pytest.raises(ConflictError, match=COMPOSED):
         make_device(mesh["birch"], "iphone", DECOMPOSED)
+
+
+def test_nobody_is_suggested_for_an_exact_name(atlas):
+    make_device(atlas, "pixel", "René")
+    make_device(atlas, "iphone", "Rene")
+    ended = end_person(atlas, "Rene")
+    assert (ended.suggested, ended.similar, ended.needs_attention) == ((), (), False)
