@@ -15,6 +15,9 @@ class GetService(Request, frozen=True, tag="get-service"):
     label: ids.Host
 
 
+BYPASSED_DETAIL = "has a way around its guard"
+
+
 class SiteProtection(Body, frozen=True):
     """Who gets into a site, which is a name and a port.
 

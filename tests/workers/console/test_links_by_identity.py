@@ -112,6 +112,8 @@ def test_search_finds_a_revoked_host(net, admin):
     for path in ("/members?q=nas", find_link(listed, "Show 1 revoked host")):
         found = get_section(admin.open(path), "hosts")
         assert ("/members/nas" in found, ">revoked<" in found) == (True, True)
+        summary = get_section(admin.open(path), "summary")
+        assert re.findall(r">(\d[^<]*)<", summary) == ["1 host matches", "1 revoked"]
 
 
 def test_replaced_host_keeps_its_page(net, admin):

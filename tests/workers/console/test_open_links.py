@@ -70,7 +70,9 @@ def test_renewal_without_a_named_owner_is_on_the_owners_page(net, admin):
 def test_another_login_of_the_same_operator_cannot_read_the_link(net, admin, api):
     url = get_url(admin.open("/phone", person="anna"))
     other = Session(net.create_login_url("admin"))
-    assert url not in other.open(admin.path, 404)
+    refusal = other.open(admin.path, 404)
+    assert "only the login that made" in refusal
+    assert not any(text in refusal for text in (url, "not_found", "Page not found"))
     assert "href" not in list_open(other, "/people/anna")
     with pytest.raises(NotFoundError):
         api.get(admin.path.replace("/phone", LINKS_PATH), PhoneLink)

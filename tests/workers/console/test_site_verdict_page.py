@@ -11,6 +11,7 @@ from broker.common.errors import MeshError
 from broker.wire.certificates.deployments import DeploymentReport, DetailParts
 from broker.wire.certificates.guests import IssueServiceCertificate
 from broker.wire.certificates.local_names import AnnouncedName, AnnouncePermission, ReportLocalNames
+from broker.wire.certificates.service_page import GetService, ServiceView
 from broker.wire.hosts.renewal import RenewalAnswer
 from broker.wire.hosts.replacement import ServiceSetup
 from broker.wire.ids import Service
@@ -20,7 +21,7 @@ from broker.wire.revocation.site_findings import SiteFinding
 from tests.support.mesh import site_lists
 from tests.support.mesh.deployment_reports import issue, report
 from tests.support.mesh.in_process_broker import make_csr
-from tests.support.mesh.site_reports import report_inspection
+from tests.support.mesh.site_reports import report_inspection, report_tests
 from tests.support.pages.site_mesh import Session, get_section, run_site_mesh
 
 pytestmark = pytest.mark.long
@@ -106,6 +107,27 @@ def test_way_around_a_list_is_named_for_its_own_site_only(net, admin, working):
             assert (detail in text and advice in text) == (service == "wiki")
 
 
+@pytest.fixture
+def bypassed(net, working):
+    site_lists.start_list(net.mesh, "nas", "wiki")
+    net.ports["wiki"] = 443
+    report(net.mesh, working)
+    net.load_lists()
+    finding = SiteFinding(ProblemCode.CHECK_AVOIDABLE, "wiki", "port 3000 is open", "bind it")
+    report_inspection(net.mesh["nas"], finding, inspected=("wiki",))
+    entry = net.atlas.ask(Service.CONSOLE, GetService("nas", "wiki"), ServiceView).deployment
+    report_tests(net.mesh["nas"], enforcing=(f"https://{entry.names[0]}",))
+    report(net.mesh, replace(working, sites=()))
+    net.load_lists()
+
+
+@pytest.mark.usefixtures("bypassed")
+def test_way_around_is_said_once_and_without_the_sites_own_name(admin):
+    page = admin.open(WIKI)
+    assert len(re.findall(r">[^<>]*way around", page)) == 1
+    assert '">port 3000 is open' in get_section(page, "protection")
+
+
 def test_name_conflict_names_the_other_machine(net, admin, working):
     taken = AnnouncedName("wiki", "wiki.local", "taken", "192.168.1.77")
     net.mesh["nas"].local_names = (taken.name,)
@@ -135,6 +157,18 @@ def test_waiting_service_leads_to_its_approval(net, admin):
     assert "href" not in get_section(Session(net.create_login_url("read")).open(WIKI), "approval")
     admin.open(f"/approvals/{anchor.removeprefix('request-')}/approve", method="service")
     assert not get_section(admin.open(WIKI), "approval")
+
+
+def test_page_of_a_denied_service_says_so(net, admin):
+    assert "Services page" in admin.open(WIKI, 404)
+    request = IssueServiceCertificate(
+        label="wiki", csr=make_csr("wiki"), names=("docs.home.arpa",), peer=net.mesh["nas"].peer
+    )
+    with pytest.raises(MeshError):
+        net.atlas.receive(request, RenewalAnswer)
+    admin.open(re.search(r'action="([^"]*/deny)', admin.open("/approvals"))[1], reason="no")
+    page = admin.open(WIKI, 404)
+    assert ("was denied" in page, "certmesh status" in page) == (True, False)
 
 
 def test_first_step_is_done_only_once_the_application_answers(net, working):

@@ -96,7 +96,8 @@ class PhoneLinks:
         link = self._links.get(link_id)
         if link is None or not link.is_made_by(caller):
             raise NotFoundError(
-                "this link has expired, or another login made it", hint="make a new one"
+                "only the login that made a link can show it, and only until it expires",
+                hint="use that login, or make a new link",
             )
         await link.check_revocation()
         return link.describe()

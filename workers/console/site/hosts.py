@@ -37,8 +37,11 @@ async def _build_page_context(request: HTTPRequest, broker: BrokerRequester) -> 
     hosts = sorted((host for host in view.members if host.state != "revoked"), key=rank)
     revoked = [host for host in view.members if host.state == "revoked"]
     is_search = bool(request.query.get(SEARCH.name, "").strip())
+    if is_search:
+        hosts = list(filter(matches, hosts + revoked))
     return {
-        "hosts": list(filter(matches, hosts + revoked if is_search else hosts)),
+        "hosts": hosts,
+        "is_search": is_search,
         "revoked_count": 0 if is_search else len(revoked),
         "states": Counter(host.state for host in hosts),
         "troubled": troubled,

@@ -4,10 +4,12 @@ The page's URL asks for it with `report`, which says what was revoked, and `name
 fetch that URL again, so the report follows the hosts as they catch up.
 """
 
+from contextlib import suppress
 from typing import NamedTuple
 
 from broker.common.errors import MeshError
 from broker.wire.revocation.enforcement import GetRevocationReport, Reach, RevocationReport
+from workers.console.site import site_lists
 from workers.shared.httpserver.routes import BrokerRequester, HTTPRequest, validate_request
 
 VERIFIERS = {
@@ -22,12 +24,16 @@ VERIFIERS = {
 
 
 class Report(NamedTuple):
-    """The broker's `verdict` with the `parts` that apply, or the `error` that came instead."""
+    """The broker's `verdict` with the `parts` that apply, or the `error` that came instead.
+
+    `open_sites` have a way around their list.
+    """
 
     name: str
     parts: dict[str, Reach | None]
     verdict: RevocationReport | None = None
     error: str = ""
+    open_sites: tuple[str, ...] = ()
 
 
 async def fetch(request: HTTPRequest, broker: BrokerRequester) -> Report | None:
@@ -40,4 +46,13 @@ async def fetch(request: HTTPRequest, broker: BrokerRequester) -> Report | None:
         verdict = await broker.ask(validate_request(GetRevocationReport(name)), RevocationReport)
     except MeshError as error:
         return Report(name, {}, error=error.detail)
-    return Report(name, {one: getattr(verdict.enforcement, one) for one in verifiers}, verdict)
+    parts = {one: getattr(verdict.enforcement, one) for one in verifiers}
+    return Report(name, parts, verdict, open_sites=await _list_open(broker, parts.get("proxies")))
+
+
+async def _list_open(broker: BrokerRequester, proxies: Reach | None) -> tuple[str, ...]:
+    if proxies and proxies.ignoring:
+        with suppress(MeshError):  # the report names their hosts anyway
+            if lists := await site_lists.fetch(broker):
+                return tuple(one.site for one in lists.sites if one.state == "bypassed")
+    return ()

@@ -12,7 +12,12 @@ from broker.common.errors import NotFoundError, NotPrimaryError
 from broker.common.units import BACKDATE_S
 from broker.wire.base import Ack
 from broker.wire.certificates.guests import GetGuest, GuestCertificate, GuestView
-from broker.wire.certificates.service_page import GetService, RequestServiceRenewal, ServiceView
+from broker.wire.certificates.service_page import (
+    BYPASSED_DETAIL,
+    GetService,
+    RequestServiceRenewal,
+    ServiceView,
+)
 from workers.console.site import site_lists
 from workers.console.site.page_spec import Content, DashboardPageSpec, EmptyForm
 from workers.console.site.render import make_redirect_response
@@ -54,8 +59,12 @@ async def _show(request: HTTPRequest, broker: BrokerRequester) -> Content:
     if listed and request.caller.lacks_admin_scope:
         listed = replace(listed, admitted=())
     visit = view.deployment.visit
+    tests = view.sites or ()
+    if view.deployment.ways_around:  # which say the same, with the cause
+        tests = tuple(one for one in tests if one.detail != BYPASSED_DETAIL)
     return {
         "view": view,
+        "tests": tests,
         "visit": site_visit.describe(visit, view.deployment.host) if visit else None,
         "knows_sites": lists is not None,
         "listed": listed,

@@ -1,6 +1,6 @@
 """Turn what the hosts' inspections of their sites have found into problems."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import islice
 
 from broker.common.sentences import Command, Sentence, Wording, on_host
@@ -24,7 +24,9 @@ _CODES = frozenset({*OPENINGS, ProblemCode.SITE_BROKEN, ProblemCode.SITE_RELAYED
 def iter_problems(node: NodeState) -> Iterator[Problem]:
     """Yield this host's faults and, on the primary, every host's. Going offline cures none."""
     own_id = node.membership.member_id if node.membership else ""
-    yield from _iter_of_host(node, node.host, node.deployments.get_host(own_id).inspection)
+    yield from _iter_of_host(
+        node, node.host, node.deployments.get_host(own_id).inspection, _describe
+    )
     if node.role != "primary":
         return
     faulty = (
@@ -35,7 +37,7 @@ def iter_problems(node: NodeState) -> Iterator[Problem]:
     for member_id, report in islice(faulty, HOSTS_MAX):
         member = node.ledger.member(member_id)
         if member is not None and member.state == "active":
-            yield from _iter_of_host(node, member.host, report)
+            yield from _iter_of_host(node, member.host, report, _describe)
 
 
 def list_ways_around(
@@ -43,10 +45,15 @@ def list_ways_around(
 ) -> tuple[Problem, ...]:
     """Return the problems through which somebody can avoid the guard of one service."""
     openings = InspectionReport(faults=report.list_openings(service))
-    return tuple(islice(_iter_of_host(node, host, openings), len(OPENINGS)))
+    return tuple(islice(_iter_of_host(node, host, openings, _describe_for_site), len(OPENINGS)))
 
 
-def _iter_of_host(node: NodeState, host: str, report: InspectionReport) -> Iterator[Problem]:
+def _iter_of_host(
+    node: NodeState,
+    host: str,
+    report: InspectionReport,
+    describe: Callable[[SiteFault, str], Wording],
+) -> Iterator[Problem]:
     seen = set()
     for fault in report.faults:
         code = fault.code if fault.code in _CODES else ProblemCode.SITE_BROKEN
@@ -56,7 +63,7 @@ def _iter_of_host(node: NodeState, host: str, report: InspectionReport) -> Itera
             seen.add((code, subject))
             # The primary passes its problems on, so its commands must name their host.
             action = _advise(fault, "" if node.role == "member" else host)
-            yield build_problem(code, _describe(fault, host), action, subject)
+            yield build_problem(code, describe(fault, host), action, subject)
 
 
 def _describe(fault: SiteFault, host: str) -> Wording:
@@ -69,6 +76,14 @@ def _describe(fault: SiteFault, host: str) -> Wording:
     if fault.others:
         return on_host(host, Sentence(t"{text}; {Command('certmesh doctor')} there finds more"))
     return on_host(host, text)
+
+
+def _describe_for_site(fault: SiteFault, host: str) -> Wording:
+    """Leave out the service and its host, which the reader has just asked about."""
+    text = _clean(fault.detail)
+    if fault.others:
+        return Sentence(t"{text}; to find more, {on_host(host, Command('certmesh doctor'))}")
+    return text
 
 
 def _advise(fault: SiteFault, host: str) -> Action:

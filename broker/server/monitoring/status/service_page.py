@@ -8,7 +8,6 @@ from msgspec.structs import replace
 
 from broker.common.deploy import add_command, sites
 from broker.common.errors import NotFoundError
-from broker.common.sentences import Command
 from broker.common.text import TEXT_LENGTH_MAX
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
@@ -45,10 +44,9 @@ def get_service(
     label = request.label
     listed = list_deployments(roster, batch, caller, ListDeployments(request.host)).deployments
     entry = next((e for e in listed if (e.kind, e.name) == ("service", label)), None)
+    row = roster.ledger.find_newest_approval(label, SERVICE_METHOD, request.host)
     if entry is None or node.membership is None:
-        raise NotFoundError(
-            f"{request.host} reports no service {label}", hint=Command("certmesh status")
-        )
+        raise _build_not_found_error(request, is_denied=row is not None and row.state == "denied")
     member = roster.ledger.member_by_host(request.host)
     member_id = member.member_id if member else node.membership.member_id
     report = node.deployments.find_report(member_id, label)
@@ -59,7 +57,6 @@ def get_service(
     has_target = bool(notifications.settings.notify.configured_target_names)
     setup = report.setup if report else None
     approval = None
-    row = roster.ledger.find_newest_approval(label, SERVICE_METHOD, request.host)
     if row is not None and row.state == "pending" and row.expires_at > caller.now:
         approval = wire.PendingApproval(row.approval_id, row.sans)
     if approval and report and report.approval_hint and entry.state == "waiting":
@@ -73,6 +70,18 @@ def get_service(
         obstacle,
         setup.networks if setup and setup.backend and not setup.kept else None,
         approval,
+    )
+
+
+def _build_not_found_error(request: wire.GetService, *, is_denied: bool) -> NotFoundError:
+    if is_denied:
+        return NotFoundError(
+            f"the request for the service {request.label} on {request.host} was denied",
+            hint=f"to ask again, add the service on {request.host} once more",
+        )
+    return NotFoundError(
+        f"{request.host} reports no service {request.label}",
+        hint="choose one on the Services page",
     )
 
 
@@ -128,7 +137,7 @@ def _iter_checked_sites(entry: Deployment, host: HostReport) -> Iterator[wire.Si
         label = url.removeprefix("tcp://")
         result = results.get(url)
         if host.inspection.is_open(entry.name):
-            yield wire.SiteProtection(label, "faulty", "has a way around its guard")
+            yield wire.SiteProtection(label, "faulty", wire.BYPASSED_DETAIL)
         elif result == site_reports.ADMITTING:
             yield wire.SiteProtection(label, "faulty", sites.DESCRIPTIONS["admits_revoked"])
         elif result is None and host.has_open_site:
