@@ -128,6 +128,17 @@ def test_way_around_is_said_once_and_without_the_sites_own_name(admin):
     assert '">port 3000 is open' in get_section(page, "protection")
 
 
+@pytest.mark.usefixtures("bypassed")
+def test_ended_access_leads_to_the_site_with_a_way_around(net, admin):
+    site_lists.make_device(net.atlas, "pixel", "anna")
+    admin.open("/access/end?name=anna&report=person", confirmed="", reason="left")
+    net.load_lists()
+    shown = get_section(admin.open("/guests/pixel?report=person&name=anna"), "report")
+    assert "does not check" not in shown
+    assert "way around" in shown
+    assert "wiki" in admin.open(re.search(r'href="(/deployments/.*?)"', shown)[1])
+
+
 def test_name_conflict_names_the_other_machine(net, admin, working):
     taken = AnnouncedName("wiki", "wiki.local", "taken", "192.168.1.77")
     net.mesh["nas"].local_names = (taken.name,)
