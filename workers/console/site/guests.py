@@ -4,7 +4,7 @@ from urllib.parse import quote
 
 from msgspec.structs import replace
 
-from broker.common.errors import ConflictError, NotFoundError
+from broker.common.errors import ConflictError
 from broker.wire.certificates.deployments import DeploymentsView, ListDeployments
 from broker.wire.certificates.guests import (
     PROBE_PROBLEMS,
@@ -97,12 +97,7 @@ async def _build_guest_page_context(
 async def _fetch_selected(request: HTTPRequest, broker: BrokerRequester) -> GuestView:
     """Return the guest with the URL's `id`, or without one, the label's latest holder."""
     question = GetGuest(request.parameters["name"], request.query.get("id", ""))
-    view = await broker.ask(validate_request(question), GuestView)
-    if question.guest_id not in {"", view.guest.guest_id}:  # an older primary goes by the label
-        raise NotFoundError(
-            f"the primary cannot show an earlier {question.label}", hint="upgrade the primary"
-        )
-    return view
+    return await broker.ask(validate_request(question), GuestView)
 
 
 async def _find_last_owner(
