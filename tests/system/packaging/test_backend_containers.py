@@ -144,8 +144,8 @@ def test_each_application_takes_one_command_after_one_mount_and_include(host, pr
         assert host.visit(f"http://{first}.local", "-L") == (200, first)
         assert not host.ask(add(first))["changed"]
         assert not host.ask(host.ask(f"certmesh cert show {first}")["add_command"])["changed"]
-        if proxy == "caddy":  # one reload for the site, one as after a renewal, none for a repeat
-            assert count_reloads(host) == 2 * len(APPLICATIONS[proxy])
+        if proxy == "caddy":  # one reload for the site, and none for a repeat
+            assert count_reloads(host) == len(APPLICATIONS[proxy])
         assert host.ask(f"certmesh cert renew {first}")["renewed"]
         check_hidden_clients(host, first)
         check_list(host, first)

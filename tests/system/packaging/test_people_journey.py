@@ -158,7 +158,7 @@ def test_each_phone_opens_its_own_sites_through_a_restore_and_a_departure(office
     wait_for(ben, photos="ben")
 
     open_person(page, "ben")
-    page.get_by_role("link", name="ben-phone").click()
+    page.get_by_role("link", name="ben-phone", exact=True).click()
     page.get_by_text("Revoke ben-phone…").click()
     page.get_by_label("Reason").fill("lost")
     page.get_by_role("button", name="Revoke ben-phone").click()
